@@ -88,6 +88,8 @@ async fn images_are_fetched_from_other_nodes() {
     start_image_server(&joined[1], "lacks", &dir.path().join("lacks"), lacks, &cancel).await;
 
     let runtime = Arc::new(FakeRuntime::new());
+    // The registry has another image with the name of the image that the node `has` has built.
+    runtime.add_remote_image("web:1");
     let wants = dir.path().join("wants");
     let peers = ClusterPeers::new(joined[2].client.clone(), "wants", &joined[2].server_ca_pem);
     let images = Images::new(runtime.clone()).with(Arc::new(peers), PullRecords::open(&wants));

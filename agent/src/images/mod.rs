@@ -5,7 +5,8 @@
 //! started it is deleted, because Docker discards an interrupted pull.
 //!
 //! The submodules do the related work:
-//! - [`peers`] fetches an image from another node if no registry provides the image.
+//! - [`peers`] fetches an image from another node.
+//! - `own` prefers an image that the user put on another node to a registry's image.
 //! - [`pull_records`] records every pull.
 //! - [`access`] lets a pod use a pulled image only if the registry has authorized the pod.
 //! - [`garbage_collection`] removes pulled images when the disk is nearly full.
@@ -15,6 +16,7 @@ mod credentials;
 pub mod garbage_collection;
 mod loaded;
 mod name;
+mod own;
 pub mod peers;
 pub mod pull_records;
 
@@ -24,6 +26,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::stream::BoxStream;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Container;
 use parking_lot::{Mutex, MutexGuard};
@@ -35,7 +38,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use access::{Access, PullSecret};
-use peers::{Alone, Peers};
+use peers::{Alone, Offer, Peers};
 use pull_records::{ImageSource, PullRecords};
 
 pub use credentials::pull_secrets;
@@ -116,21 +119,20 @@ pub struct Pulled {
     pub node: Option<String>,
 }
 
-/// An image that a pull has provided. It comes from the registry or, if the registry failed, from a
-/// node of the cluster.
+/// An image that a pull has provided. It comes from the registry or from a node of the cluster.
 #[derive(Clone)]
 pub(crate) struct ObtainedImage {
     pub(crate) image: Image,
-    /// The registry's error, and the node whose copy of the image is used instead. It is `None` if
-    /// the registry provided the image.
-    pub(crate) fallback: Option<RegistryFallback>,
+    /// The node whose copy of the image is used. It is `None` if the registry provided the image.
+    pub(crate) node_copy: Option<NodeCopy>,
 }
 
-/// Describes a pull where the registry failed. An image from a node of the cluster is used instead.
+/// Describes a pull that uses the image of a node of the cluster instead of the registry's image.
 #[derive(Clone)]
-pub(crate) struct RegistryFallback {
-    /// The error of the failed pull from the registry.
-    pub(crate) error: String,
+pub(crate) struct NodeCopy {
+    /// The error of the failed pull from the registry. It is `None` if the registry was not asked,
+    /// because the other node has its own image of this name.
+    pub(crate) registry_error: Option<String>,
     /// Another node that has an image of this name.
     pub(crate) node: String,
     /// Whether this node kept its local image instead of downloading the other node's image.
@@ -154,7 +156,7 @@ struct FinishedPull {
     /// The image pull secrets that the pull used. A pod with the same secrets may use the pulled
     /// image without a pull of its own. Any other pod must authenticate to the registry itself.
     secrets: Vec<PullSecret>,
-    fallback: Option<RegistryFallback>,
+    node_copy: Option<NodeCopy>,
 }
 
 /// A container's image pull policy.
@@ -255,18 +257,18 @@ impl Images {
         self.records.unreadable_file_error()
     }
 
-    /// Pulls the image `name`. Tries the registry with each set of credentials, and then the other
-    /// nodes of the cluster. Reports progress to `on_progress`, unless another task is already
-    /// pulling the image.
+    /// Pulls the image `name`. Tries the own images of the other nodes, then the registry with each
+    /// set of credentials, and then any image of the other nodes. Reports progress to
+    /// `on_progress`, unless another task is already pulling the image.
     pub async fn pull(
         &self,
         name: &str,
         secrets: &[PullSecret],
         on_progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Pulled, ImageError> {
-        let ObtainedImage { image, fallback } =
+        let ObtainedImage { image, node_copy } =
             self.pull_with_policy(name, Policy::IfNotPresent, secrets, on_progress).await?;
-        Ok(Pulled { image, node: fallback.map(|fallback| fallback.node) })
+        Ok(Pulled { image, node: node_copy.map(|copy| copy.node) })
     }
 
     /// Pulls an image like [`Self::pull`]. If the registry fails but a node of the cluster has the
@@ -283,14 +285,16 @@ impl Images {
         let mut slot = self.cache_slot(name).lock_owned().await;
         // Reuse the result if another task pulled the image while this task waited for the lock.
         // With the policy `Always`, that pull must not have begun much earlier than this request.
-        // An earlier pull may have missed a push to the registry.
+        // An earlier pull may have missed a push to the registry. That pull must also have asked
+        // the registry.
         if let Some(CachedImage { image, cached_at: at, pull: Some(pull) }) = slot.as_ref()
             && *at > requested_at
             && (policy != Policy::Always
-                || requested_at.duration_since(pull.began) < LOOK_UP_CACHE_TTL)
+                || (requested_at.duration_since(pull.began) < LOOK_UP_CACHE_TTL
+                    && pull.node_copy.as_ref().is_none_or(|copy| copy.registry_error.is_some())))
             && pull.secrets == secrets
         {
-            return Ok(ObtainedImage { image: image.clone(), fallback: pull.fallback.clone() });
+            return Ok(ObtainedImage { image: image.clone(), node_copy: pull.node_copy.clone() });
         }
         let (progress_tx, mut progress_rx) = watch::channel(None);
         let images = self.clone();
@@ -301,8 +305,9 @@ impl Images {
         let mut pull = tokio::spawn(subtask(Work::Pod, move || task_name.clone(), async move {
             let began = Instant::now();
             let publish = |progress| _ = progress_tx.send_replace(Some(progress));
-            let obtained = images.pull_from_registry_or_peer(&name, &secrets, &publish).await?;
-            let pull = Some(FinishedPull { began, secrets, fallback: obtained.fallback.clone() });
+            let obtained =
+                images.pull_from_registry_or_peer(&name, policy, &secrets, &publish).await?;
+            let pull = Some(FinishedPull { began, secrets, node_copy: obtained.node_copy.clone() });
             *slot = Some(CachedImage {
                 image: obtained.image.clone(),
                 cached_at: Instant::now(),
@@ -334,10 +339,12 @@ impl Images {
         running
     }
 
-    /// Pulls the image from its registry. If that fails, tries the other nodes of the cluster.
+    /// Pulls the image from its registry, unless another node has its own image of this name. If
+    /// the registry fails, tries any image of the other nodes.
     async fn pull_from_registry_or_peer(
         &self,
         name: &str,
+        policy: Policy,
         secrets: &[PullSecret],
         on_progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<ObtainedImage, ImageError> {
@@ -346,6 +353,12 @@ impl Images {
         // comparison, an image that the user put on this node could be recorded as pulled by Skiff.
         let before = self.runtime.image(name).await;
         let before = before.map_err(|error| ImageError::Pull { message: error.to_string() })?;
+        if before.is_none()
+            && policy != Policy::Always
+            && let Some(obtained) = self.fetch_own_image_of_peer(name).await?
+        {
+            return Ok(obtained);
+        }
         let verified_image =
             before.as_ref().filter(|image| !self.records.is_from_unfinished_pull(name, image));
         let verified_id = verified_image.map(|image| &image.id);
@@ -369,7 +382,7 @@ impl Images {
                 Ok(image) => {
                     self.record_obtained_image(name, &image, verified_id, access);
                     self.records.record_origin(&image.id, ImageSource::Registry);
-                    return Ok(ObtainedImage { image, fallback: None });
+                    return Ok(ObtainedImage { image, node_copy: None });
                 }
                 Err(error) => errors.push(error.to_string()),
             }
@@ -395,8 +408,9 @@ impl Images {
             if image_to_keep.is_none() {
                 self.records.record_origin(&image.id, ImageSource::Node);
             }
-            let fallback = Some(RegistryFallback { error, node, is_kept: image_to_keep.is_some() });
-            return Ok(ObtainedImage { image, fallback });
+            let is_kept = image_to_keep.is_some();
+            let node_copy = Some(NodeCopy { registry_error: Some(error), node, is_kept });
+            return Ok(ObtainedImage { image, node_copy });
         }
         // Docker may have finished a pull although its response was lost, so look for a new local
         // image.
@@ -479,7 +493,19 @@ impl Images {
         {
             return None;
         }
-        let mut offers = self.peers.offers(name, pod_access).await;
+        let offers = self.peers.offers(name, pod_access).await;
+        self.load_first_offer(name, offers, image_to_keep, errors).await
+    }
+
+    /// Loads the image from the first of the `offers` whose transfer succeeds. The other parameters
+    /// and the result are those of [`Self::fetch_from_peers`].
+    async fn load_first_offer(
+        &self,
+        name: &str,
+        mut offers: BoxStream<'_, Result<Offer, String>>,
+        image_to_keep: Option<&Image>,
+        errors: &mut Vec<String>,
+    ) -> Option<(Image, String, Access)> {
         loop {
             let offer = match offers.next().await? {
                 Ok(offer) => offer,

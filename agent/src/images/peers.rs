@@ -1,4 +1,9 @@
-//! Fetches images from other nodes when no registry provides them.
+//! Fetches images from other nodes.
+//!
+//! A node's *own image* is one that Skiff did not pull from a registry: the user has built or
+//! loaded it, or it is a copy from another node. That node's pods run the image whatever a registry
+//! has under the same name. So the other nodes ask for an own image first, and for any other image
+//! only if no registry provides it.
 //!
 //! Agents serve their images to each other over HTTPS, and authenticate with their node
 //! certificates. Docker itself is not reachable from outside. Nodes whose status lists the image
@@ -44,6 +49,9 @@ const MAX_CANDIDATES: usize = 32;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest wait for the start of another node's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest wait for a node to say whether it has an own image. The time is short, because every
+/// first pull of an image waits for the slowest node.
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of bytes to read from the body of an error response.
 const MAX_ERROR_BODY_BYTES: usize = 1024;
 /// The port of another node's agent, unless its Node object specifies a different port.
@@ -75,6 +83,12 @@ pub trait Peers: Send + Sync {
     /// - A node refuses to send the image, because the pod's pull secrets (`pod`) give no access to
     ///   it.
     async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, Result<Offer, String>>;
+
+    /// Like [`Self::offers`], but only from the nodes on which `name` is an own image. The stream
+    /// is empty if no node is known to have one.
+    async fn own_offers(&self, _name: &str) -> BoxStream<'_, Result<Offer, String>> {
+        Box::pin(futures::stream::empty())
+    }
 }
 
 /// A client for the agents on the other nodes of the cluster.
@@ -119,16 +133,38 @@ impl ClusterPeers {
         *identity = Some(current);
         Ok(tls)
     }
-}
 
-#[async_trait]
-impl Peers for ClusterPeers {
-    async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, Result<Offer, String>> {
+    /// Lists the nodes that may have the image `name`.
+    async fn candidates(&self, name: &str) -> Vec<CandidateNode> {
         let nodes = Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await;
         let nodes = nodes.inspect_err(|error| debug!(%error, "cannot list other nodes"));
         let nodes = nodes.unwrap_or_default();
-        let candidates =
-            nodes_to_request_image_from(&nodes, &self.node, name, sandbox_image::architecture());
+        nodes_to_request_image_from(&nodes, &self.node, name, sandbox_image::architecture())
+    }
+
+    /// Asks a node whether `name` is an own image there. If the node does not answer, its status
+    /// decides.
+    async fn has_own_image(&self, candidate: &CandidateNode, name: &str) -> bool {
+        let question = async {
+            anyhow::ensure!(candidate.ready, "the node is not ready");
+            let name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
+            let request = http::Request::get(format!("/images/own?name={name}"));
+            let tls = self.client_tls_config().await?;
+            send_to_agent(tls, &candidate.node, candidate.address, request).await
+        };
+        match tokio::time::timeout(QUESTION_TIMEOUT, question).await {
+            Ok(Ok(response)) => response.status() == http::StatusCode::NO_CONTENT,
+            Ok(Err(_)) | Err(_) => candidate.lists_own_image,
+        }
+    }
+
+    /// Requests the image `name` from each of the `candidates` in turn.
+    fn request_from(
+        &self,
+        candidates: Vec<CandidateNode>,
+        name: &str,
+        pod: &Access,
+    ) -> BoxStream<'_, Result<Offer, String>> {
         let wanted = Arc::new((name.to_owned(), pod.to_string()));
         let offers = futures::stream::iter(candidates).filter_map(move |candidate| {
             let wanted = wanted.clone();
@@ -163,6 +199,32 @@ impl Peers for ClusterPeers {
     }
 }
 
+#[async_trait]
+impl Peers for ClusterPeers {
+    async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, Result<Offer, String>> {
+        let candidates = self.candidates(name).await;
+        self.request_from(candidates, name, pod)
+    }
+
+    async fn own_offers(&self, name: &str) -> BoxStream<'_, Result<Offer, String>> {
+        let candidates = self.candidates(name).await;
+        let mut questions = Vec::new();
+        for candidate in &candidates {
+            questions.push(self.has_own_image(candidate, name));
+        }
+        let answers = futures::future::join_all(questions).await;
+
+        let mut owners = Vec::new();
+        for (candidate, has_own_image) in candidates.into_iter().zip(answers) {
+            if has_own_image {
+                // The node has the image even if its status does not list it yet.
+                owners.push(CandidateNode { lists_image: true, ..candidate });
+            }
+        }
+        self.request_from(owners, name, &Access::of([]))
+    }
+}
+
 /// A node that may have an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct CandidateNode {
@@ -170,6 +232,9 @@ struct CandidateNode {
     address: SocketAddr,
     /// Whether the node's status lists the image.
     lists_image: bool,
+    /// Whether the node's status lists the image without a digest. Every image from a registry has
+    /// a digest.
+    lists_own_image: bool,
     ready: bool,
 }
 
@@ -194,10 +259,15 @@ fn nodes_to_request_image_from(
                 return None;
             }
             let images = status.images.iter().flatten();
-            let names = images.flat_map(|listed| listed.names.iter().flatten());
-            let lists_image = names.into_iter().any(|name| canonical(name) == canonical(image));
+            let mut name_lists = images.filter_map(|listed| listed.names.as_ref());
+            let names = name_lists
+                .find(|names| names.iter().any(|name| canonical(name) == canonical(image)));
+            let lists_image = names.is_some();
+            let lists_own_image =
+                names.is_some_and(|names| names.iter().all(|name| !name.contains('@')));
+            let address = agent_address(node)?;
             let candidate =
-                CandidateNode { node: name, address: agent_address(node)?, lists_image, ready };
+                CandidateNode { node: name, address, lists_image, lists_own_image, ready };
             (ready || lists_image).then_some(candidate)
         })
         .collect();
@@ -339,6 +409,17 @@ mod tests {
     }
 
     #[test]
+    fn a_listed_image_with_a_digest_is_no_own_image() {
+        for (names, expected) in
+            [(json!(["web:1"]), true), (json!(["web@sha256:a", "web:1"]), false)]
+        {
+            let node = node_with_images("down", "Unknown", "amd64", names);
+            let found = nodes_to_request_image_from(&[node], "me", "web:1", "amd64");
+            assert_eq!(found[0].lists_own_image, expected);
+        }
+    }
+
+    #[test]
     fn nodes_that_list_the_image_are_asked_first() {
         let nodes = [
             node_with_images("a", "True", "amd64", json!([])),
@@ -353,6 +434,7 @@ mod tests {
             node: node.into(),
             address,
             lists_image,
+            lists_own_image: lists_image,
             ready,
         };
         let found = nodes_to_request_image_from(&nodes, "me", "web:1", "amd64");

@@ -184,6 +184,14 @@ impl PullRecords {
         origin.map_or(!image.digests.is_empty(), |origin| origin >= ImageSource::Registry)
     }
 
+    /// Returns whether Skiff pulled `image` from a registry under this `name`. That is assumed if
+    /// the pull's record does not say where the image came from.
+    pub(super) fn is_pulled_from_registry(&self, name: &str, image: &Image) -> bool {
+        let has_record = self.get(name).is_some_and(|record| record.is(image));
+        let origin = self.origins.lock().get(&image.id).copied();
+        has_record && origin.is_none_or(|origin| origin == ImageSource::Registry)
+    }
+
     /// Returns whether the user has imported, or may have imported, the image `id` with
     /// `skiffctl image load`. Garbage collection keeps such an image.
     pub(super) fn is_loaded(&self, id: &str) -> bool {

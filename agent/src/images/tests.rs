@@ -20,7 +20,7 @@ enum PeerBehaviour {
 
 #[async_trait::async_trait]
 impl Peers for ScriptedPeers {
-    async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, Result<peers::Offer, String>> {
+    async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, Result<Offer, String>> {
         let offers = self.0.iter().map(|(node, behaviour)| {
             let begin = Ok(bytes::Bytes::from_static(b"\0"));
             let broken = Err(RuntimeError::Refused("cable cut".into()));
@@ -33,7 +33,7 @@ impl Peers for ScriptedPeers {
             };
             let node = (*node).to_owned();
             let access = Access::of(&[pull_secret("theirs")]);
-            Ok(peers::Offer { node, access, tar })
+            Ok(Offer { node, access, tar })
         });
         Box::pin(stream::iter(offers))
     }
@@ -83,6 +83,53 @@ async fn after_a_broken_transfer_the_next_node_is_tried() {
         let noted = images.records.all().remove("docker.io/library/a:1");
         let noted = noted.map(|record| record.access);
         assert_eq!(noted, expected.ok().map(|_| Access::of(&[pull_secret("theirs")])));
+    }
+}
+
+#[tokio::test]
+async fn the_own_image_of_another_node_wins_against_the_registry() {
+    struct Builders(ScriptedPeers);
+    #[async_trait::async_trait]
+    impl Peers for Builders {
+        async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, Result<Offer, String>> {
+            self.0.offers(name, pod).await
+        }
+
+        async fn own_offers(&self, name: &str) -> BoxStream<'_, Result<Offer, String>> {
+            self.0.offers(name, &Access::Everybody).await
+        }
+    }
+    let cases = [
+        ("a node has built it", Some(PeerBehaviour::Send), Policy::IfNotPresent, Some("n")),
+        ("no node has built it", None, Policy::IfNotPresent, Some("registry")),
+        ("the pod wants the registry", Some(PeerBehaviour::Send), Policy::Always, Some("registry")),
+        ("the node is down", Some(PeerBehaviour::Refuse), Policy::IfNotPresent, None),
+        ("the transfer fails", Some(PeerBehaviour::BreakOff), Policy::IfNotPresent, None),
+    ];
+    for (name, behaviour, policy, expected) in cases {
+        let fake = Arc::new(FakeRuntime::new());
+        fake.add_remote_image("a:1");
+        let builders = ScriptedPeers(Vec::from_iter(behaviour.map(|behaviour| ("n", behaviour))));
+        let images = Images::new(fake).with(Arc::new(Builders(builders)), PullRecords::default());
+        let obtained = images.pull_with_policy("a:1", policy, &[], &|_| {}).await.ok();
+        let source = obtained
+            .map(|obtained| obtained.node_copy.map_or("registry".to_owned(), |copy| copy.node));
+        assert_eq!(source.as_deref(), expected, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn an_image_that_skiff_pulled_from_a_registry_is_no_own_image() {
+    let fake = Arc::new(FakeRuntime::new());
+    fake.add_image("built:1");
+    fake.add_remote_image("pulled:1");
+    let images = Images::new(fake);
+    images.pull("pulled:1", &[], &|_| {}).await.unwrap();
+    images.load(image_archive("loaded:1")).await.unwrap();
+    for (name, expected) in
+        [("built:1", true), ("loaded:1", true), ("pulled:1", false), ("missing:1", false)]
+    {
+        assert_eq!(images.is_own(name).await.unwrap(), expected, "{name}");
     }
 }
 
@@ -216,7 +263,7 @@ async fn an_interrupted_pull_does_not_withhold_the_users_image() {
     struct UnresponsivePeers;
     #[async_trait::async_trait]
     impl Peers for UnresponsivePeers {
-        async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, Result<peers::Offer, String>> {
+        async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, Result<Offer, String>> {
             Box::pin(stream::pending())
         }
     }
@@ -280,14 +327,14 @@ async fn another_nodes_image_never_replaces_a_pulled_or_loaded_one() {
         // Reopen the records to check that the image's origin survives a restart of the agent.
         let others = Arc::new(ScriptedPeers(vec![("n", PeerBehaviour::Send)]));
         let images = Images::new(fake.clone()).with(others, PullRecords::open(dir.path()));
-        let fallback = images
+        let copy = images
             .pull_with_policy("a:1", Policy::Always, &[], &|_| {})
             .await
             .unwrap()
-            .fallback
+            .node_copy
             .unwrap();
-        assert_eq!(fallback.error, "manifest for a:1 not found");
-        assert_eq!(fallback.is_kept, is_kept);
+        assert_eq!(copy.registry_error.as_deref(), Some("manifest for a:1 not found"));
+        assert_eq!(copy.is_kept, is_kept);
         assert_eq!(fake.calls().iter().any(|call| call.starts_with("load")), !is_kept);
         assert_eq!(images.remove_unused(Timestamp::MAX).await.unwrap(), collected, "{origin:?}");
     }

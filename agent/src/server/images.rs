@@ -77,6 +77,17 @@ pub(super) async fn export_image(
     Ok((response_headers, Body::from_stream(tar)).into_response())
 }
 
+/// Handles `GET /images/own?name=…`, which succeeds if this node has the image, and Skiff did not
+/// pull it from a registry.
+pub(super) async fn confirm_own_image(
+    State(node): State<SharedBackend>,
+    Query(named): Query<Named>,
+) -> Result<Response, BackendError> {
+    let name = named.normalized_name()?;
+    let is_own = node.images().is_own(&name).await?;
+    Ok(if is_own { StatusCode::NO_CONTENT } else { StatusCode::NOT_FOUND }.into_response())
+}
+
 /// Handles `POST /images`, which loads images from an archive in the format of `docker save`.
 ///
 /// The response starts immediately, because loading may take longer than the client's timeout. The

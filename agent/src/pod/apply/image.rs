@@ -20,7 +20,7 @@ use super::super::context::Context;
 use super::Failed;
 use crate::events::Severity;
 use crate::images::access::{Access, PullSecret};
-use crate::images::{self, ImageError, Policy, RegistryFallback};
+use crate::images::{self, ImageError, NodeCopy, Policy};
 use crate::runtime::{Image, Progress, program_image};
 
 /// The interval between the Events that report the progress of a long pull.
@@ -180,18 +180,20 @@ async fn pull_image(
     let duration_ms = started_at.elapsed().as_millis();
     let size = pulled.image.size;
 
-    // If the registry has failed, the image may come from a node instead. Warn the user about that.
-    let mut fallback_source = None;
-    if let Some(RegistryFallback { error, node, is_kept }) = pulled.fallback {
+    // The image may come from a node. If the reason is that the registry has failed, warn the user.
+    let mut node_source = None;
+    if let Some(NodeCopy { registry_error, node, is_kept }) = pulled.node_copy {
         let source = if is_kept { "this node".to_owned() } else { format!("node {node}") };
-        let message = format!(
-            "The registry did not provide \"{requested}\", so the image from {source} runs, which \
-             may be outdated: {error}"
-        );
-        request.record_event(Severity::Warning, reasons::REGISTRY_FAILED, message);
-        fallback_source = Some(source);
+        if let Some(error) = registry_error {
+            let message = format!(
+                "The registry did not provide \"{requested}\", so the image from {source} runs, \
+                 which may be outdated: {error}"
+            );
+            request.record_event(Severity::Warning, reasons::REGISTRY_FAILED, message);
+        }
+        node_source = Some(source);
     }
-    let message = messages::pulled(requested, fallback_source.as_deref(), duration_ms, size);
+    let message = messages::pulled(requested, node_source.as_deref(), duration_ms, size);
     request.record_event(Severity::Normal, reasons::PULLED, message);
     Ok(pulled.image)
 }
