@@ -98,7 +98,7 @@ def node_to_master(cluster: Cluster, user: User) -> None:
     """A node becomes a master, after attempts with a node's token and without --join. Its pod keeps running."""
     node, master = user.pick_without_claim(), cluster.home
     user.may_reboot = False
-    node.type("skiff uninstall")
+    node.type("skiff uninstall --purge")
     token = cluster.token(master, flags="")
     node.type(f"skiff install agent --server {master.url} --token {token}")
     place = f"""--overrides '{{"spec": {{"nodeName": "{node}", "terminationGracePeriodSeconds": 0}}}}'"""

@@ -87,7 +87,7 @@ def failed_join(cluster: Cluster, user: User) -> None:
 def uninstall_at_once(cluster: Cluster, user: User) -> None:
     """Two masters are erased at the same moment. One that cannot leave prints the survivor's command."""
     survivor, others = cluster.home, cluster.others(cluster.home)
-    for line in advice_in("\n".join(each(others, lambda it: it.type("skiff uninstall")))):
+    for line in advice_in("\n".join(each(others, lambda it: it.type("skiff uninstall --purge")))):
         survivor.attempt(line)
     cluster.write_secret(survivor)
     for machine in others:

@@ -105,7 +105,7 @@ class User:
                 self.follow_journal(machine)
 
     def erase(self, machine: Machine) -> str:
-        said = machine.type(self.dice.choice(["skiff uninstall", "skiff down --purge"]))
+        said = machine.type(self.dice.choice(["skiff uninstall --purge", "skiff down --purge"]))
         if f"{DATA} remains" in said:
             # An uninstallation erases only the clusters of services.
             said = machine.type("skiff down --purge")

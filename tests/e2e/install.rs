@@ -180,7 +180,7 @@ impl Drop for SimulatedMachine {
                 self.run_script("tail -n 60 $(dirname $(which systemctl))/state/log").stdout
             );
         }
-        self.run_built_skiff("uninstall");
+        self.run_built_skiff("uninstall --purge");
         self.run_script("docker rm --force skiff-foreign");
         // These calls should not fail, because a child process exists until its parent waits for
         // it.
@@ -266,7 +266,7 @@ fn a_service_outlasts_a_bad_flag_and_the_removal_of_other_copies() {
 
     step("the kubeconfig entries of other clusters survive the uninstallation");
     machine.run_script("skiffctl config set-cluster mine --server https://mine.test").ok();
-    machine.run_built_skiff("uninstall").ok();
+    machine.run_built_skiff("uninstall --purge").ok();
     machine.run_script(&format!("grep mine.test {dir}/kept-*.kubeconfig")).ok();
 }
 
@@ -317,10 +317,18 @@ fn an_installation_that_was_killed_leaves_no_trace() {
     machine.assert_no_panics_or_damaged_objects();
     machine.run_script("kill -9 $(cat $(dirname $(which systemctl))/state/skiff.service.pid)").ok();
 
-    step("uninstall, twice");
+    step("an uninstallation keeps the data, and the next installation uses it");
     let output = machine.run_built_skiff("uninstall").ok();
     assert!(output.contains("removed skiff.service"), "{output}");
+    assert!(output.contains(&format!("{} remains", machine.data_dir().display())), "{output}");
+    machine.install_cluster();
+    assert_ne!(machine.run_script("skiffctl get pods -o name").ok(), "");
+    machine.run_built_skiff("uninstall").ok();
+
+    step("a purge finds the kept data, and can be repeated");
+    let output = machine.run_built_skiff("uninstall --purge").ok();
+    assert!(output.contains("volumes and backups"), "{output}");
     assert_eq!(machine.footprint(), before);
     assert!(!machine.data_dir().exists(), "the data is removed");
-    assert!(machine.run_built_skiff("uninstall").ok().contains("nothing to remove"));
+    assert!(machine.run_built_skiff("uninstall --purge").ok().contains("nothing to remove"));
 }

@@ -52,8 +52,8 @@ def test_guestbook_runs_across_nodes(cluster):
 
 
 def test_uninstall_leaves_nothing(cluster):
-    # Both ways of the manual: with `skiff uninstall` first, and by the package alone.
-    each([cluster.nodes[0], cluster.master], lambda guest: guest.sh("skiff uninstall"))
+    # Both ways of the manual: with `skiff uninstall --purge` first, and by the package alone.
+    each([cluster.nodes[0], cluster.master], lambda guest: guest.sh("skiff uninstall --purge"))
     each(cluster.guests, lambda guest: guest.sh("apt-get purge -y skiff"))
     for guest in cluster.guests:
         assert guest.sh(FOOTPRINT) == guest.sh("cat footprint"), guest.name

@@ -94,7 +94,7 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
     skiff_agent::need_own_docker(&data_dir, &args.docker_socket).await?;
     let stopped = preflight::find_lock_holder(&data_dir).is_some();
     if args.purge {
-        leave_group_and_disable_services(&data_dir, stopped).await?;
+        leave_group_and_disable_services(&data_dir).await?;
     }
     stop_running_skiff(&data_dir).await?;
     // Find out whether this directory has a node, so that the summary can say that its pod network
@@ -136,6 +136,9 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
     for service in InstalledService::all_services_with_data_dir(&data_dir).filter(|_| args.purge) {
         service.change_master_flags(&InstalledService::REMOVE_JOIN_FLAGS)?;
     }
+    if args.purge {
+        super::install::forget_kept_data(&data_dir)?;
+    }
     Ok(TeardownOutcome { stopped, containers, network: had_node && other_user.is_none(), data })
 }
 
@@ -151,8 +154,9 @@ fn warn_of_saved_firewall_rules() {
 /// Removes a master from its Raft group, and disables the systemd services of its data directory.
 /// Otherwise the next boot would bootstrap a new cluster.
 ///
-/// If the master cannot leave the group, this only prints a warning, and the purge continues.
-async fn leave_group_and_disable_services(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
+/// If the master cannot leave the group, this only prints a warning, so that the caller continues.
+pub(super) async fn leave_group_and_disable_services(data_dir: &Path) -> anyhow::Result<()> {
+    let is_running = preflight::find_lock_holder(data_dir).is_some();
     let leave = async |is_running| repair::leave(Master { data_dir, is_running }).await;
     let has_moved = super::install::master_dir().is_some_and(|installed_dir| {
         !skiff_files::is_same_place(&installed_dir, data_dir)
@@ -206,11 +210,11 @@ fn teardown_summary(outcome: TeardownOutcome, dir: &Path) -> String {
             let idle = if done.is_empty() { "nothing was running; " } else { "" };
             format!(
                 "{idle}the data stays in {dir}, and `skiff down --purge` erases it, with its \
-                 volumes"
+                 volumes and backups"
             )
         }
         ClusterDataAfterTeardown::Erased => {
-            format!("erased {dir}, with the cluster's data and volumes")
+            format!("erased {dir}, with the cluster's data, volumes and backups")
         }
         ClusterDataAfterTeardown::ErasedButStore => {
             format!("erased {dir}, except the store and its keys")
@@ -281,6 +285,7 @@ fn purge_data_dir(dir: &Path) -> anyhow::Result<ClusterDataAfterTeardown> {
         if !claims.is_empty() {
             eprintln!("skiff: erasing the volumes of {}", claims.join(", "));
         }
+        announce_erasure_of_backups(dir);
         data_dir::purge(dir).with_context(error_context)?;
         if warn_if_store_survived_purge(dir) {
             return Ok(ClusterDataAfterTeardown::ErasedButStore);
@@ -303,6 +308,15 @@ fn purge_data_dir(dir: &Path) -> anyhow::Result<ClusterDataAfterTeardown> {
         );
     }
     Ok(if has_data { ClusterDataAfterTeardown::Erased } else { ClusterDataAfterTeardown::Absent })
+}
+
+/// Tells the user if the purge of the data directory `dir` is about to erase scheduled backups.
+pub(crate) fn announce_erasure_of_backups(dir: &Path) {
+    let backups_dir = dir.join(data_dir::BACKUPS_DIR);
+    let entries = data_dir::entries(dir).unwrap_or_default();
+    if entries.iter().any(|entry| entry.starts_with(&backups_dir)) {
+        eprintln!("skiff: erasing the backups in {}", backups_dir.display());
+    }
 }
 
 /// Renames `admin.kubeconfig` before a purge if the file may have entries for other clusters. It

@@ -1,5 +1,10 @@
-//! `skiff uninstall`: removes Skiff's systemd services, everything that they created, and the
-//! installed files.
+//! `skiff uninstall`: removes Skiff's systemd services, their containers, and the installed files.
+//!
+//! | Flag | The data directory | A master among several |
+//! |---|---|---|
+//! | none | is kept | leaves its Raft group |
+//! | `--keep-data` | is kept | stays a member, because it is expected back |
+//! | `--purge` | is erased | leaves its Raft group |
 //!
 //! A machine may have two installations of Skiff, such as one from `make install` and one from a
 //! package. The user may remove only one of them. The services are then kept if they can run the
@@ -7,15 +12,16 @@
 
 use std::path::Path;
 
-use anyhow::Context;
 use skiff_files::{Access, is_same_place};
 
 use super::super::down;
+use super::kept::{self, ServiceData};
 use super::service::Service;
 use super::{
-    PACKAGE_PREFIX, choose_installation_prefix, current_binary, files, mounts, settings, systemd,
+    InstalledService, PACKAGE_PREFIX, choose_installation_prefix, current_binary, files, mounts,
+    systemd,
 };
-use crate::skiff::args::{DATA_DIR, DOCKER_SOCKET, DownArgs, UninstallArgs};
+use crate::skiff::args::{DATA_DIR, DownArgs, UninstallArgs};
 use crate::skiff::preflight;
 
 /// Removes the services and the installed files. If the removal is interrupted, it can be repeated.
@@ -31,6 +37,7 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let removed_prefix = prefix.clone().unwrap_or_else(|| PACKAGE_PREFIX.into());
     let mut has_removed = false;
     let mut handed_over = Vec::new();
+    let mut kept_dirs = Vec::new();
     for service in Service::ALL.into_iter().filter(|service| service.settings_path().exists()) {
         preflight::require_root("skiff uninstall")?;
         let has_unit =
@@ -53,7 +60,17 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
                 handed_over.push((service, systemd::read_unit_state(service).await?));
             }
         } else {
-            remove_service(service, args.keep_data).await?;
+            kept_dirs.extend(remove_service(service, &args).await?);
+            has_removed = true;
+        }
+    }
+    // A remaining service may use the data that an earlier uninstallation has kept.
+    let has_service = Service::ALL.iter().any(|service| service.settings_path().exists());
+    if args.purge && !has_service {
+        // Read all records first, because a purge removes every record of its directory.
+        let records = Vec::from_iter(kept::records().iter().map(|path| ServiceData::read(path)));
+        for data in records {
+            purge(&data?).await?;
             has_removed = true;
         }
     }
@@ -86,45 +103,90 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
     if !has_removed {
         println!("skiff: nothing to remove");
     }
-    // Only the data of installed services is erased automatically. If other data remains in the
-    // default directory, tell the user how to erase it.
-    let has_service = Service::ALL.iter().any(|service| service.settings_path().exists());
-    if !args.keep_data && !has_service && preflight::is_data_dir(Path::new(DATA_DIR)) {
-        let first = if current_binary()?.exists() { "" } else { "with another copy of Skiff, " };
-        let skiff = crate::advice::command_to_run_skiff_as_root();
-        let flag = skiff_advice::DATA_DIR.with(Path::new(DATA_DIR));
-        println!(
-            "skiff: {DATA_DIR} remains; {first}`{skiff} down --purge{flag}` erases it, with its \
-             volumes"
-        );
+    // The default directory may also have the cluster of a Skiff that ran in a terminal.
+    let has_other_data =
+        !has_service && kept_dirs.is_empty() && preflight::is_data_dir(Path::new(DATA_DIR));
+    if has_other_data {
+        kept_dirs.push(KeptDir { data_dir: DATA_DIR.to_owned(), start_command: "up".to_owned() });
+    }
+    let has_program = current_binary()?.exists();
+    for kept_dir in &kept_dirs {
+        kept_dir.print_advice(has_program);
     }
     Ok(())
 }
 
-async fn remove_service(service: Service, keep_data: bool) -> anyhow::Result<()> {
-    let path = service.settings_path();
-    let text = std::fs::read_to_string(&path)
-        .with_context(|| format!("cannot read {}", path.display()))?;
-    let data_dir = settings::data_dir(&text, DATA_DIR)?;
-    let socket = settings::variable_value(&text, "SKIFF_DOCKER_SOCKET");
-    // With `--keep-data`, stop the systemd service now. Otherwise leave it running, so that a
-    // master can first leave its Raft group. The purge below then stops the service.
-    if systemd::is_running() && keep_data {
-        systemd::stop_and_disable(service).await?;
+/// A data directory that remains after the uninstallation.
+struct KeptDir {
+    data_dir: String,
+    /// The arguments of `skiff` that start Skiff with this directory again, without `--data-dir`.
+    start_command: String,
+}
+
+impl KeptDir {
+    /// Tells the user how to use the data again, and how to erase it.
+    fn print_advice(&self, has_program: bool) {
+        let Self { data_dir, start_command } = self;
+        let first = if has_program { "" } else { "with another copy of Skiff, " };
+        let skiff = crate::advice::command_to_run_skiff_as_root();
+        let flag = skiff_advice::DATA_DIR.with(Path::new(data_dir));
+        println!(
+            "skiff: {data_dir} remains; {first}`{skiff} {start_command}{flag}` uses it again, and \
+             `{skiff} down --purge{flag}` erases it, with its volumes and backups"
+        );
     }
-    let down = DownArgs {
-        data_dir: data_dir.clone().into(),
-        docker_socket: socket.unwrap_or_else(|| DOCKER_SOCKET.to_owned()).into(),
-        purge: !keep_data,
-    };
-    down::run_without_summary(down, false).await?;
+}
+
+/// Removes a service and its containers. Returns its data directory if the data is kept.
+async fn remove_service(service: Service, args: &UninstallArgs) -> anyhow::Result<Option<KeptDir>> {
+    let path = service.settings_path();
+    let data = ServiceData::read(&path)?;
+    let data_dir = Path::new(&data.data_dir);
+    let mut start_command = format!("install {}", service.command());
+    if let Some(urls) = InstalledService(service).flag_value("server") {
+        start_command.push_str(&format!(" --server {}", skiff_advice::quote(urls)));
+    }
+
+    if args.purge {
+        purge(&data).await?;
+    } else {
+        if !args.keep_data {
+            down::leave_group_and_disable_services(data_dir).await?;
+        } else if systemd::is_running() {
+            systemd::stop_and_disable(service).await?;
+        }
+        down::run_without_summary(down_args(&data, false), false).await?;
+    }
     systemd::reset_failed_state(service).await;
     mounts::ensure_drop_in(service, None)?;
+
+    let is_kept = !args.purge && preflight::is_data_dir(data_dir);
+    // Only warn, because a user must be able to uninstall Skiff from a full disk.
+    if is_kept && let Err(error) = data.record_as_kept(service) {
+        eprintln!("skiff: warning: {error:#}");
+    }
     // Remove the settings file last, because a repeated `skiff uninstall` recognizes the service by
     // this file.
     files::write_or_remove_service_file(&path, None, Access::Private)?;
-    let is_kept = keep_data || skiff_files::data_dir::holds_store(Path::new(&data_dir));
-    let what = if is_kept { "is kept" } else { "is removed" };
-    println!("skiff: removed {}; its data in {data_dir} {what}", service.unit_name());
+    println!("skiff: removed {}", service.unit_name());
+    Ok(is_kept.then_some(KeptDir { data_dir: data.data_dir, start_command }))
+}
+
+/// Erases a data directory, as `skiff down --purge` does.
+async fn purge(data: &ServiceData) -> anyhow::Result<()> {
+    let data_dir = Path::new(&data.data_dir);
+    let had_data = preflight::is_data_dir(data_dir);
+    down::run_without_summary(down_args(data, true), false).await?;
+    if had_data && !skiff_files::data_dir::holds_store(data_dir) {
+        println!("skiff: erased {}, with the cluster's data, volumes and backups", data.data_dir);
+    }
     Ok(())
+}
+
+fn down_args(data: &ServiceData, purge: bool) -> DownArgs {
+    DownArgs {
+        data_dir: data.data_dir.clone().into(),
+        docker_socket: data.docker_socket.clone().into(),
+        purge,
+    }
 }

@@ -94,6 +94,7 @@ pub(super) async fn remove(mut lab: Lab, machines: &[Machine], force: bool) -> a
             power::cut_power(&lab, std::slice::from_ref(machine)).await?;
             delete_nodes(&client, machine).await?;
         }
+        crate::skiff::commands::down::announce_erasure_of_backups(&lab.plan.data_dir(machine));
         lab.remove_machine(machine)?;
         println!("skiff: {} is removed", machine.name);
         if machine.role == Role::Master {
