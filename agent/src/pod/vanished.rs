@@ -141,7 +141,7 @@ fn find_conflict(pod: &Pod, old: &Pod, has_unknown_claims: bool) -> Option<Strin
             return Some(format!("the claim {claim}"));
         }
         if let Some(host_path) = &volume.host_path
-            && mounts_volume_writable(pod, &volume.name)
+            && skiff_api::pod::mounts_writable(pod, &volume.name)
             && old_pod_uses_path(&host_path.path)
         {
             return Some(format!("the path {}", host_path.path));
@@ -151,13 +151,6 @@ fn find_conflict(pod: &Pod, old: &Pod, has_unknown_claims: bool) -> Option<Strin
         return Some("a host port".to_owned());
     }
     has_same_name(pod, old).then(|| "this name".to_owned())
-}
-
-/// Whether any init container or main container of the pod mounts this volume with write access.
-fn mounts_volume_writable(pod: &Pod, volume: &str) -> bool {
-    let containers = spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers);
-    let mut mounts = containers.flat_map(|container| container.volume_mounts.iter().flatten());
-    mounts.any(|mount| mount.name == volume && mount.read_only != Some(true))
 }
 
 /// Returns a reduced copy of the pod. It has only the fields needed to stop the pod and to detect

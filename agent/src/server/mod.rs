@@ -316,6 +316,7 @@ fn build_router(backend: SharedBackend, reviewer: token_access::SharedReviewer) 
         .layer(middleware::from_fn(require_api_server));
     let node_routes = Router::new()
         .route("/images/tar", get(images::export_image))
+        .route("/images/own", get(images::confirm_own_image))
         .layer(middleware::from_fn(require_api_server_or_node));
     let monitoring_routes = Router::new()
         .route("/metrics", get(usage::serve_agent_metrics))

@@ -5,6 +5,7 @@
 //! Instead, the master that receives the request fetches the reports from the other masters. It
 //! leaves out the masters that do not respond.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,6 +81,22 @@ pub struct Backups {
     /// each such backup to the administrator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_copies: Vec<String>,
+    /// The newest good copy of each volume in this master's backups, by the name of the
+    /// PersistentVolume.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<String, SavedVolume>,
+}
+
+/// The copy of a volume in a scheduled backup.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SavedVolume {
+    /// The path of the backup on its master.
+    pub file: String,
+    /// The time of the backup.
+    pub time: Timestamp,
+    /// Whether the backup is on another disk than the volume.
+    pub is_on_other_disk: bool,
 }
 
 /// Each master reports on its slow disk writes and its scheduled backups. This type creates the

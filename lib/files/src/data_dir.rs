@@ -39,7 +39,7 @@ backups/skiff-????????-*-????????T??????Z.volumes.tar
 backups/skiff-????????-*-????????T??????Z.volumes.tar.incomplete
 store/log store/snapshot store/state store/state.sums store/state.busy store/state.tmp store/LOCK
 store/FORMAT store/MEMBER store/FORCED store/REPLACED store/RESTORING store/volumes
-store.restoring pki.restoring
+store/LEFT store.restoring pki.restoring
 pki/ca.crt pki/ca.key pki/sa.key pki/sealing.key pki/sealing.history
 pki/admin.crt pki/admin.key pki/peer.crt pki/peer.key
 pki/apiserver.crt pki/apiserver.key pki/apiserver-agent.crt pki/apiserver-agent.key

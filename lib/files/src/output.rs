@@ -5,7 +5,7 @@
 //! therefore recognize the temporary file of a killed run, because that file is not locked.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Seek};
+use std::io::{self, ErrorKind, Read, Seek};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
@@ -13,6 +13,9 @@ use tempfile::NamedTempFile;
 
 const TEMP_FILE_PREFIX: &str = ".skiff-";
 const TEMP_FILE_SUFFIX: &str = ".part";
+/// This many bytes show what kind of file exists at the destination. It is the size of a tar
+/// header.
+const EXAMINED_BYTES: u64 = 512;
 
 /// The destination of a backup or an export: either a stream or a regular file.
 pub enum Output {
@@ -37,6 +40,30 @@ impl Output {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Fails if the output would replace a file of another kind, so that a mistyped name cannot
+    /// erase the user's data. `is_earlier_output` gets the first bytes of the existing file. `kind`
+    /// describes the expected content, such as "a backup".
+    pub fn refuse_other_content(
+        &self,
+        kind: &str,
+        is_earlier_output: impl Fn(&[u8]) -> bool,
+    ) -> io::Result<()> {
+        let Self::File(path) = self else { return Ok(()) };
+        let file = match File::open(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            opened => opened?,
+        };
+        let mut start = Vec::new();
+        file.take(EXAMINED_BYTES).read_to_end(&mut start)?;
+        if start.is_empty() || is_earlier_output(&start) {
+            return Ok(());
+        }
+        let message = format!(
+            "the file exists and is not {kind}; choose another name, or remove the file first"
+        );
+        Err(io::Error::new(ErrorKind::AlreadyExists, message))
     }
 
     /// Creates the temporary file to which the caller writes the content. The file is created next
@@ -111,6 +138,21 @@ mod tests {
     use std::io::Write;
 
     use super::*;
+
+    #[test]
+    fn only_an_empty_file_or_an_earlier_output_may_be_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        let may_replace = || {
+            let output = Output::open(&path).unwrap();
+            output.refuse_other_content("a backup", |start| start.starts_with(b"backup")).is_ok()
+        };
+        assert!(may_replace(), "no file");
+        for (content, expected) in [("", true), ("backup 1", true), ("my thesis", false)] {
+            fs::write(&path, content).unwrap();
+            assert_eq!(may_replace(), expected, "{content}");
+        }
+    }
 
     #[test]
     fn overlapping_runs_publish_their_own_file_and_remove_that_of_a_killed_one() {

@@ -198,6 +198,13 @@ pub struct Guarded<T> {
     room: Room,
 }
 
+impl<T> Guarded<T> {
+    /// Returns the disk space that limits this writer.
+    pub fn room(&self) -> &Room {
+        &self.room
+    }
+}
+
 impl<T: Write> Write for Guarded<T> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.room.take(bytes.len() as u64)?;

@@ -67,6 +67,8 @@ impl Backup {
     /// Prepares a backup of the API objects that will be written to `file`.
     pub fn open(client: Client, file: &Path, messages: Messages) -> io::Result<Self> {
         let output = Output::open(file)?;
+        let is_backup = |start: &[u8]| start.starts_with(b"skiff-backup ") || has_volumes(file);
+        output.refuse_other_content("a backup of Skiff", is_backup)?;
         let objects = output.part()?;
         Ok(Self { client, objects, output, volumes: None, missing_generations: None, messages })
     }

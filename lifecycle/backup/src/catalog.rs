@@ -20,6 +20,8 @@ pub struct Catalog {
     pub(crate) namespaces: Vec<Namespace>,
     pub(crate) claims: Vec<PersistentVolumeClaim>,
     pub(crate) volumes: Vec<PersistentVolume>,
+    /// Keeps masters and nodes from deleting the backup while a restore reads it.
+    _protection: Option<File>,
 }
 
 /// One entry in the list of a backup's content: a claim, or a volume that has no claim.
@@ -40,6 +42,7 @@ impl Catalog {
     /// Reads and verifies the API objects in a backup file. The archives of the volumes are not
     /// verified.
     pub fn open(file: &Path) -> anyhow::Result<Self> {
+        let protection = skiff_files::backups::protect(file);
         let archive = Archive::open(file)?;
         let objects = archive.open_plain_backup(file)?;
         let mut namespaces = Vec::new();
@@ -55,7 +58,7 @@ impl Catalog {
                 _ => {}
             }
         })?;
-        Ok(Self { archive, objects, namespaces, claims, volumes })
+        Ok(Self { archive, objects, namespaces, claims, volumes, _protection: protection })
     }
 
     /// Returns one row for each claim, followed by one row for each volume that has no claim.

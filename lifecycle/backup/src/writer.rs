@@ -62,8 +62,6 @@ pub(crate) struct BackupTarWriter<'a> {
     client: &'a Client,
     part: &'a File,
     tar: tar::Builder<Guarded<&'a File>>,
-    /// The disk space for the backup, which a snapshot on the same disk must share.
-    room: Room,
     output: &'a Output,
     /// If the backup is written to a stream, each volume is first collected in a temporary file.
     /// This is the number of bytes that have already been moved from that file to the stream.
@@ -98,8 +96,7 @@ impl<'a> BackupTarWriter<'a> {
         Self {
             client,
             part,
-            tar: tar::Builder::new(room.clone().guard(part)),
-            room,
+            tar: tar::Builder::new(room.guard(part)),
             output,
             streamed: 0,
             skipped,
@@ -143,7 +140,8 @@ impl<'a> BackupTarWriter<'a> {
         members: Vec<PersistentVolume>,
     ) -> anyhow::Result<()> {
         self.done.extend(group.volumes.iter().cloned());
-        let room = self.room.left()?;
+        // A snapshot on the backup's disk must share the backup's disk space.
+        let room = self.tar.get_ref().room().left()?;
         let device = self.part.metadata()?.dev();
         let max_bytes = |node: &Node| volumes::stores_on_device(node, device).then_some(room);
         let snapshot = match Snapshot::take(self.client, group, &max_bytes).await {

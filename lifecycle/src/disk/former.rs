@@ -29,7 +29,7 @@ const ESSENTIAL_FILES: [&str; 4] = ["FORMAT", "MEMBER", "log", "snapshot"];
 /// The names of a store's files and directories that are not needed to open the store, separated by
 /// spaces.
 const OTHER_FILES: &str =
-    "state state.sums state.busy state.tmp volumes volumes.new FORCED REPLACED API-ONLY";
+    "state state.sums state.busy state.tmp volumes volumes.new FORCED REPLACED LEFT API-ONLY";
 
 /// When a repair replaces a master's store or keys, it keeps the old data in a directory below
 /// `former`. This function returns these directories, oldest first.

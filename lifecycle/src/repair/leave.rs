@@ -1,4 +1,4 @@
-//! Removes a master from its Raft group before the master is erased.
+//! Removes a master from its Raft group before the master is uninstalled or erased.
 //!
 //! Otherwise the group would still count the master's vote when it determines the quorum.
 
@@ -23,6 +23,10 @@ use crate::survey::ObservedMasterState;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
+/// A marker file that exists after the store's member has left its Raft group. It contains the
+/// group's id, so that it no longer counts after a recovery has made a new group from the store.
+const LEFT: &str = "store/LEFT";
+
 const NOTHING_TO_DO: Outcome = Outcome::Done(Vec::new());
 
 /// Removes this master from its Raft group. Does nothing if the group has no other members. Also
@@ -35,7 +39,11 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     let facts = ObservedMasterState::from_files(data_dir, false).facts;
     let is_master =
         facts.has_joined || matches!(facts.recorded, Recorded::BuiltIn | Recorded::Unknown);
-    if !is_master || facts.is_copy || facts.peers == Peers::None && !is_running {
+    if !is_master
+        || has_left(data_dir)
+        || facts.is_copy
+        || facts.peers == Peers::None && !is_running
+    {
         return Ok(NOTHING_TO_DO);
     }
     let survey = ObservedMasterState::inspect_local_master_for_repair(data_dir, is_running).await;
@@ -104,7 +112,18 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     remove_master_from_raft_group(&survey, id, &others)
         .await
         .map_err(|error| not_left_error(format!("{error:#}")))?;
+    if !is_joining {
+        // Ignore a failure, for example on a full disk. Without the marker, the master's next start
+        // learns that it was removed, and says how to rejoin.
+        let _ = disk::write_atomically(&data_dir.join(LEFT), survey.own_record.group.as_bytes());
+    }
     Ok(Outcome::Done(vec![format!("master {id} has left its group")]))
+}
+
+/// Whether the store in `data_dir` belongs to a master that [`leave`] has removed from its group.
+pub fn has_left(data_dir: &Path) -> bool {
+    let Ok(Some(left_group)) = disk::read_trimmed(&data_dir.join(LEFT)) else { return false };
+    record::Record::read(data_dir).is_some_and(|record| record.group == left_group)
 }
 
 /// Undoes a failed join: leaves the Raft group, and sets the master's files aside. The files of a

@@ -143,6 +143,7 @@ impl Runtime for Docker {
         if cache.is_some() {
             self.watchlist.update(&container);
         }
+        self.mark_if_success_is_guessed(&mut container).await;
         lost::correct_state(&mut container);
         if let Some(cache) = cache {
             cache.cache_container_and_link_log(&container, log_path.into()).await;

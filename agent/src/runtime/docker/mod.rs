@@ -169,7 +169,7 @@ impl Docker {
 
     /// Drops all that this client remembers about a container that no longer exists.
     async fn forget_container(&self, id: &str) {
-        self.watchlist.remove(id);
+        self.watchlist.forget(id);
         if let Some(cache) = &self.container_cache {
             cache.remove_container(id).await;
         }

@@ -24,6 +24,7 @@ mod turn;
 use std::path::PathBuf;
 
 use futures::future::{OptionFuture, join3};
+use jiff::Timestamp;
 use skiff_api::validation::cron::Schedule;
 use skiff_client::{Recorder, RecorderOptions};
 
@@ -45,6 +46,9 @@ pub struct Settings {
     pub schedule: Schedule,
     /// The number of backup files that this master keeps.
     pub keep: u16,
+    /// If the directory has no backup yet, the first backup is due at the first scheduled time
+    /// after this time. With `None`, the first backup is made at once.
+    pub first_after: Option<Timestamp>,
 }
 
 /// Makes the scheduled backups of a master. `master_dirs` contains the master's data directory and
@@ -65,8 +69,14 @@ pub(crate) async fn run(
         master_dirs,
     };
     let (events, write_events) = Recorder::new(master.client.clone(), RecorderOptions::default());
-    let runner =
-        BackupRunner { master, cluster_prefix, schedule: settings.schedule, events, nodes };
+    let runner = BackupRunner {
+        master,
+        cluster_prefix,
+        schedule: settings.schedule,
+        first_after: settings.first_after,
+        events,
+        nodes,
+    };
     let saves_volumes = nodes.is_some_and(|nodes| nodes.saves_volumes());
     let volume_backups = saves_volumes.then(|| {
         runner.write_backups_forever(BackupSeries { suffix: VOLUMES_SUFFIX, ..series.clone() })

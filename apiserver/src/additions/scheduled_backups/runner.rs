@@ -62,6 +62,7 @@ pub(super) struct BackupRunner<'a> {
     /// The start of the file names of this cluster's backups.
     pub(super) cluster_prefix: String,
     pub(super) schedule: Schedule,
+    pub(super) first_after: Option<Timestamp>,
     pub(super) events: Recorder,
     pub(super) nodes: Option<&'a dyn Nodes>,
 }
@@ -94,7 +95,7 @@ impl BackupRunner<'_> {
             let now = skiff_clock::now();
             // If the last attempt is in the future, the clock has been set back. The backup is then
             // made at once.
-            if let Some(last) = last_attempt.filter(|last| *last <= now) {
+            if let Some(last) = last_attempt.or(self.first_after).filter(|last| *last <= now) {
                 let retry = retry_pause.map(|pause| skiff_clock::later(last, pause));
                 let due = next(&self.schedule, last).into_iter().chain(retry).min();
                 if due.is_none_or(|due| due > now) {

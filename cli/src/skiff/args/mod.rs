@@ -90,7 +90,7 @@ pub enum Command {
     Check(CheckArgs),
     /// Install Skiff, and optionally start a cluster or node at every boot
     Install(InstallArgs),
-    /// Remove Skiff and its services, and erase their clusters and volumes
+    /// Remove Skiff and its services, but keep their clusters and volumes
     Uninstall(UninstallArgs),
     /// Serve Ingresses and Gateways; the cluster itself runs this command in pods
     Gateway(super::commands::gateway::GatewayArgs),
@@ -439,7 +439,7 @@ pub struct DownArgs {
     /// Path of Docker's socket
     #[arg(long, value_name = "PATH", env = "SKIFF_DOCKER_SOCKET", default_value = DOCKER_SOCKET)]
     pub docker_socket: PathBuf,
-    /// Also erase the cluster's objects and volumes in the data directory
+    /// Also erase the cluster's objects, volumes and backups in the data directory
     #[arg(long)]
     pub purge: bool,
 }
@@ -481,8 +481,11 @@ pub enum ServiceCommand {
 /// The arguments of `skiff uninstall`.
 #[derive(Debug, Args)]
 pub struct UninstallArgs {
-    /// Keep the data directories of the services
+    /// Also erase the services' data directories, with their objects, volumes and backups
     #[arg(long)]
+    pub purge: bool,
+    /// Keep a master in its Raft group, because it will be installed again
+    #[arg(long, conflicts_with = "purge")]
     pub keep_data: bool,
     /// Remove only the installation in this directory
     ///

@@ -1,5 +1,6 @@
 //! Looks up nodes, and asks them which volumes they have on their disks.
 
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use anyhow::Context;

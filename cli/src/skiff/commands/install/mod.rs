@@ -4,13 +4,15 @@
 //! [`files`] writes the binaries, unit files, man pages and shell completions. A distribution
 //! package contains the same files. A [`service`] runs `skiff up`, `server` or `agent` at every
 //! boot, with the flags in its [`settings`]. [`systemd`] starts and stops the services.
-//! [`uninstall`] removes all of this, and everything that the services created.
+//! [`uninstall`] removes all of this, and everything that the services created except their data.
 //!
 //! Both commands are safe to repeat, even after an interruption, and they print each change. If a
 //! service does not start, the previous binary, settings and service states are restored.
 
+mod comeback;
 mod files;
 mod installed;
+mod kept;
 mod mounts;
 mod promotion;
 mod service;
@@ -31,6 +33,7 @@ use crate::skiff::commands::agent::server_addresses;
 use crate::skiff::node::master_health;
 use crate::skiff::preflight::{self, overlaps};
 pub(crate) use installed::InstalledService;
+pub(crate) use kept::forget_kept_data;
 use service::Service;
 pub(crate) use systemd::START_TIMEOUT;
 pub(crate) use uninstall::run as uninstall;
@@ -390,6 +393,9 @@ async fn ensure_services(
             let new_flags =
                 is_wanted && ensure_service_settings_file(service, &given, &unset).await?;
             has_changed |= read_settings(service)? != settings;
+            if is_wanted && !state.active {
+                comeback::rejoin_if_master_has_left(service).await?;
+            }
             // If the service joins a cluster and then fails to start, the join is undone by
             // deleting the master's files. Allow this only if the data directory has no cluster
             // yet. A master that had a cluster before would lose its files, and would then

@@ -75,7 +75,7 @@ impl Service {
         let other = *installed.iter().find(|other| self.excludes(**other))?;
         let text = format!(
             "{} is installed on this machine; `skiff uninstall --keep-data` removes it and the \
-             program; without that flag it also erases the cluster and its volumes",
+             program, and keeps the cluster and its volumes",
             other.unit_name()
         );
         match other {

@@ -131,6 +131,9 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         }
         LabCommand::Down => {
             super::down::keep_kubeconfig_of_other_clusters(&lab.plan.dir)?;
+            for master in lab.plan.masters() {
+                super::down::announce_erasure_of_backups(&lab.plan.data_dir(master));
+            }
             lab.remove()?;
             eprintln!(
                 "skiff: removed the lab in {} with its volumes; run `unset KUBECONFIG` in shells \

@@ -103,6 +103,9 @@ impl Export<'_> {
         let compress =
             path.extension().is_some_and(|extension| extension == "gz" || extension == "tgz");
         let mut output = Output::open(path)?;
+        // A backup with volumes is a tar file too, but an export must not replace it.
+        let is_export = |start: &[u8]| is_tar_or_gzip(start) && !skiff_backup::has_volumes(path);
+        output.refuse_other_content("the archive of a volume", is_export)?;
         if let Output::Stream(stream) = &mut output {
             return self.write_to(stream, compress).await;
         }
@@ -144,6 +147,12 @@ impl Export<'_> {
         }
         Ok(snapshot)
     }
+}
+
+/// Whether a file that begins with `start` is a tar archive, or is compressed with gzip.
+fn is_tar_or_gzip(start: &[u8]) -> bool {
+    let is_empty_tar = start.iter().all(|byte| *byte == 0);
+    start.starts_with(b"\x1f\x8b") || start.get(257..262) == Some(&b"ustar"[..]) || is_empty_tar
 }
 
 pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow::Result<()> {
