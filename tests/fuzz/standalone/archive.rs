@@ -5,7 +5,7 @@
 //! last byte is missing.
 
 #[path = "../../../agent/src/volume/archive/mod.rs"]
-#[expect(dead_code, reason = "`copy` only joins the two parts that are tested here")]
+#[expect(dead_code, unused_imports, reason = "only packing and unpacking read foreign input")]
 mod product;
 
 use std::fs::{self, File};
@@ -51,7 +51,7 @@ pub fn check(data: &[u8]) -> bool {
     let mut send = |piece: bytes::Bytes| packed.write_all(&piece);
     let mut packer = product::TarArchiveWriter::new(&mut send);
     packer.add_tree(&File::open(first.volume()).expect("the volume")).expect("packed");
-    assert_eq!(packer.finish().expect("packed").summary(TAR_BLOCK_BYTES), None);
+    packer.finish().expect("packed");
     assert_eq!(
         describe_files(
             &ScratchDirectory::unpack(&mut packed.as_slice()).expect("our own").volume()

@@ -7,7 +7,7 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{self, Dir, FileType, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
@@ -87,7 +87,8 @@ pub(super) fn descriptor_path(handle: &File) -> String {
 impl Stamp {
     pub(super) fn of(meta: &Metadata) -> Self {
         let seconds = u64::try_from(meta.ctime()).unwrap_or(0);
-        let changed_at = SystemTime::UNIX_EPOCH + Duration::new(seconds, meta.ctime_nsec() as u32);
+        let since_epoch = Duration::new(seconds, meta.ctime_nsec() as u32);
+        let changed_at = UNIX_EPOCH.checked_add(since_epoch).unwrap_or(UNIX_EPOCH);
         Self { device: meta.dev(), inode: meta.ino(), size: meta.len(), changed_at }
     }
 

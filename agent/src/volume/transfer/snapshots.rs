@@ -160,7 +160,8 @@ impl Snapshot {
         let layout = Layout::of(data_dir);
         for uid in &self.assignment.writers {
             let dir = layout.pod_dir(uid).join("volumes").join(shared::PLUGIN);
-            let time_left = self.deadline().map(|end| end - Instant::now());
+            let time_left =
+                self.deadline().map(|end| end.saturating_duration_since(Instant::now()));
             let flushed = run_with_hang_timeout(
                 &dir,
                 time_left.unwrap_or(FLUSH_TIMEOUT),

@@ -29,7 +29,7 @@ pub(super) fn is_guessed_success(container: &Container, gone_at: Timestamp) -> b
     }
     let grace_seconds = container.label(labels::STOP_TIMEOUT).parse().unwrap_or(0);
     let stop_timeout = SignedDuration::from_secs(limit_stop_timeout(grace_seconds));
-    finished.duration_since(gone_at) >= stop_timeout - NOTICE_DELAY
+    finished.duration_since(gone_at) >= stop_timeout.saturating_sub(NOTICE_DELAY)
 }
 
 #[cfg(test)]

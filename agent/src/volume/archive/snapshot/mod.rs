@@ -90,7 +90,8 @@ impl<'a> Round<'a> {
         // Some file systems store only whole seconds.
         let nanos = stamp.changed_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let is_coarse = nanos.subsec_nanos() == 0 && !self.is_paused;
-        stamp.has_changed_since(self.started_at - Duration::from_secs(is_coarse.into()))
+        let since = self.started_at.checked_sub(Duration::from_secs(is_coarse.into()));
+        stamp.has_changed_since(since.unwrap_or(SystemTime::UNIX_EPOCH))
     }
 }
 
@@ -131,7 +132,8 @@ impl TreeSnapshot {
             copier.round.has_changes = true;
             copier.spool.release(vanished.slot);
         }
-        copier.round.copy_time += started.elapsed().saturating_sub(copier.sync_time);
+        let copy_time = started.elapsed().saturating_sub(copier.sync_time);
+        copier.round.copy_time = copier.round.copy_time.saturating_add(copy_time);
         self.root = Some(root);
         Ok(())
     }
@@ -234,7 +236,7 @@ impl Copier<'_, '_> {
         if let Some(file) = file.as_ref().filter(|_| !is_recent) {
             let started = Instant::now();
             self.mappings.reveal_next_write_to(file, entry.meta.ino())?;
-            self.sync_time += started.elapsed();
+            self.sync_time = self.sync_time.saturating_add(started.elapsed());
         }
 
         let is_active = is_recent || is_hidden || self.round.is_paused || old_slot.is_some();

@@ -10,9 +10,9 @@ use std::path::Path;
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use skiff_files::progress::size;
 
+use super::super::header::ArchiveMember;
+use super::super::pack::TarArchiveWriter;
 use super::Round;
-use crate::volume::archive::header::ArchiveMember;
-use crate::volume::archive::pack::TarArchiveWriter;
 
 /// Each slot begins at a multiple of this size, so that XFS and Btrfs can share the original's
 /// blocks instead of copying them.

@@ -5,8 +5,8 @@ use std::process::{Command, Stdio};
 
 use tempfile::{TempDir, tempdir_in};
 
+use super::super::tests::{CREATE_TREE_SCRIPT, run_shell, unpack_to_temp_dir};
 use super::*;
-use crate::volume::archive::tests::{CREATE_TREE_SCRIPT, run_shell, unpack_to_temp_dir};
 
 const PLENTY: u64 = 1 << 30;
 
