@@ -6,8 +6,8 @@
 //! `killWithSignal` and `handleContainerExit` in Docker's source.
 //!
 //! A real exit code comes with the time at which the shim saw the process exit, however late Docker
-//! learns of it. The kernel tells the agent about the exit at the same moment. So if Docker's time
-//! is a whole stop timeout later than the agent's, the exit code is a guess.
+//! learns of it. The process disappears from the kernel's list at the same moment. So if Docker's
+//! time is a whole stop timeout later than that disappearance, the exit code is a guess.
 
 use jiff::{SignedDuration, Timestamp};
 

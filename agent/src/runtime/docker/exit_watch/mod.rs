@@ -39,6 +39,9 @@ const LONGEST_WAIT: Duration = Duration::from_secs(20);
 /// code can still reach Docker for this long after containerd has come back.
 const LATE_EVENT_TIME: Duration = Duration::from_secs(10);
 
+/// How often the agent checks whether the shim has collected the exit code of an exited process.
+const ZOMBIE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The first process of a container.
 struct Process {
     container_id: String,
@@ -77,7 +80,7 @@ impl Watchlist {
         }
     }
 
-    /// Forgets a container that no longer exists.
+    /// Forgets a container that no longer exists, or whose processes the agent cannot see.
     pub(super) fn forget(&self, container_id: &str) {
         self.remove(container_id);
         self.gone_at.lock().remove(container_id);
@@ -135,19 +138,37 @@ impl Docker {
             debug!(%error, id, "cannot watch the container's process, so only Docker will");
             return;
         }
-        if is_alive || !processes::process_exists(process.pid) {
-            self.watchlist.record_exit(&process);
-        }
 
+        // The process stays a zombie until its shim collects the exit code and notes the time. A
+        // stalled shim does that late, and its real exit code must not look like Docker's guess.
+        let record_exit = async {
+            while is_alive && processes::process_exists(process.pid) {
+                tokio::time::sleep(ZOMBIE_POLL_INTERVAL).await;
+            }
+            if !processes::process_exists(process.pid) {
+                self.watchlist.record_exit(&process);
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            biased;
+            () = record_exit => {}
+            () = self.investigate_until_exit_is_reported(&process) => {}
+        }
+    }
+
+    /// Asks Docker about the exited `process` from time to time, until Docker has reported the exit.
+    async fn investigate_until_exit_is_reported(&self, process: &Process) {
+        let id = &process.container_id;
         let mut wait = FIRST_WAIT;
         loop {
             tokio::time::sleep(wait).await;
-            if !self.watchlist.contains(&process) {
+            if !self.watchlist.contains(process) {
                 return;
             }
             // This future is large and rarely needed. The box keeps it out of every watch's memory.
-            match Box::pin(self.investigate_silence(&process)).await {
-                Ok(ContainerdAnswer::Running) => return self.watchlist.remove(id),
+            match Box::pin(self.investigate_silence(process)).await {
+                Ok(ContainerdAnswer::Running) => return self.watchlist.forget(id),
                 Ok(ContainerdAnswer::Exited | ContainerdAnswer::Forgotten) => {}
                 Err(error) => debug!(%error, id, "cannot check an exited container, will retry"),
             }

@@ -151,6 +151,19 @@ async fn a_success_counts_only_if_it_has_the_time_of_the_exit() {
 }
 
 #[tokio::test]
+async fn the_late_success_of_a_stalled_shim_is_kept() {
+    let mut fixture = Fixture::new((503, json!({"message": "unavailable"}))).await;
+    // Nobody collects the exit code, so the process stays a zombie.
+    fixture.process.kill().unwrap();
+    fixture.wait_for_call("top").await;
+    let finished = Timestamp::now() + Duration::from_secs(30);
+    fixture.mock.lock().state =
+        json!({"Status": "exited", "ExitCode": 0, "FinishedAt": finished.to_string()});
+    assert_eq!(fixture.exit_code().await, Some(0));
+    fixture.end_process();
+}
+
+#[tokio::test]
 async fn nothing_is_decided_while_containerd_is_down() {
     let mut fixture = Fixture::new((503, json!({"message": "unavailable"}))).await;
     fixture.end_process();
@@ -226,6 +239,7 @@ async fn a_container_that_has_processes_is_left_alone() {
     fixture.wait_for_call("top").await;
     tokio::time::sleep(FIRST_WAIT).await;
     assert_eq!(fixture.calls(), ["top"]);
+    assert!(fixture.docker.watchlist.gone_at.lock().is_empty(), "a later success is real");
     assert_eq!(fixture.exit_code().await, None);
 }
 
