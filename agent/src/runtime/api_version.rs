@@ -13,6 +13,8 @@ pub struct ApiVersion(usize);
 impl ApiVersion {
     /// The oldest API version that Skiff supports. It is the version of Docker 20.10.
     pub(super) const OLDEST: Self = Self(41);
+    /// The API version of Docker 23.0.
+    pub(super) const DOCKER_23: Self = Self(42);
     /// The API version that Skiff prefers. It is the version of Docker 29.0. Listing CDI (Container
     /// Device Interface) devices needs at least version 1.50.
     const PREFERRED: Self = Self(52);

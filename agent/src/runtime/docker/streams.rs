@@ -47,7 +47,7 @@ pub(super) async fn open_log_stream(
             ..LogOptions::default()
         };
         let activity = terminal::open_raw_log(&docker.socket, api, id, &new_lines).await?;
-        return Ok(log.into_stream(activity));
+        return Ok(log.into_stream(activity, api));
     }
 
     let log = terminal::open_raw_log(&docker.socket, api, id, options).await?;

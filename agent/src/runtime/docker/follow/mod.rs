@@ -25,15 +25,15 @@ use futures::{StreamExt, TryStreamExt};
 use tokio::time::timeout;
 
 use crate::blocking;
-use crate::runtime::{LogOptions, Output, Result, RuntimeError, daemon};
+use crate::runtime::{ApiVersion, LogOptions, Output, Result, RuntimeError, daemon};
 use files::{Entry, LogReader};
 use records::RecordFormatter;
 
 /// About this many bytes are read from the files at a time, which limits the memory for a client.
 const BATCH_BYTES: usize = 128 << 10;
 
-/// The stream of Docker releases before 23 can fall silent after a rotation. So the files are also
-/// read if the stream has been silent for this long.
+/// The stream of Docker releases before 23 can fall silent after a rotation. With those releases,
+/// the files are also read if the stream has been silent for this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A log's newest file is briefly missing during a rotation, so opening it is tried several times.
@@ -75,9 +75,12 @@ impl FollowedLog {
     pub(super) fn into_stream(
         self,
         activity: BoxStream<'static, Result<Bytes>>,
+        api: ApiVersion,
     ) -> BoxStream<'static, Result<Output>> {
+        let max_silence = if api < ApiVersion::DOCKER_23 { SILENCE_TIMEOUT } else { Duration::MAX };
         let follower = Follower { log: self, activity, ending: None };
-        let batches = stream::try_unfold(Some(follower), next_batch);
+        let batches =
+            stream::try_unfold(Some(follower), move |follower| next_batch(follower, max_silence));
         batches.map_ok(|batch| stream::iter(batch).map(Ok::<_, RuntimeError>)).try_flatten().boxed()
     }
 
@@ -105,7 +108,10 @@ struct Follower {
 }
 
 /// Waits for the next part of the output. Also returns the follower, unless that part is the last.
-async fn next_batch(follower: Option<Follower>) -> Result<Option<(Vec<Output>, Option<Follower>)>> {
+async fn next_batch(
+    follower: Option<Follower>,
+    max_silence: Duration,
+) -> Result<Option<(Vec<Output>, Option<Follower>)>> {
     let Some(Follower { mut log, mut activity, mut ending }) = follower else { return Ok(None) };
     loop {
         let read = move || log.read_batch().map(|batch| (log, batch));
@@ -122,7 +128,7 @@ async fn next_batch(follower: Option<Follower>) -> Result<Option<(Vec<Output>, O
             let notice = gap.and_then(|gap| log.formatter.format(gap));
             return Ok(Some((Vec::from_iter(notice), None)));
         }
-        ending = match timeout(SILENCE_TIMEOUT, activity.next()).await {
+        ending = match timeout(max_silence, activity.next()).await {
             Ok(None) => Some(Ok(())),
             Ok(Some(Err(error))) => Some(Err(error)),
             Ok(Some(Ok(_))) | Err(_) => None,
@@ -136,7 +142,10 @@ fn find_visible_path(socket: &Path, path: PathBuf) -> Option<PathBuf> {
     if path.parent()?.is_dir() {
         return Some(path);
     }
-    let docker_root = PathBuf::from(format!("/proc/{}/root", daemon::dockerd_process(socket)?));
+    // If systemd has opened the socket, only systemd's process may be known. It sees Docker's files.
+    let socket_owner = || u32::try_from(daemon::process(socket)?).ok();
+    let pid = daemon::dockerd_process(socket).or_else(socket_owner)?;
+    let docker_root = PathBuf::from(format!("/proc/{pid}/root"));
     let path = docker_root.join(path.strip_prefix("/").ok()?);
     path.parent()?.is_dir().then_some(path)
 }

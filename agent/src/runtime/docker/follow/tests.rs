@@ -72,7 +72,8 @@ fn to_text(pieces: Vec<Output>) -> String {
 
 /// Reads the rest of the log of a container that has exited.
 async fn read_to_end(log: FollowedLog) -> String {
-    to_text(log.into_stream(stream::empty().boxed()).try_collect().await.unwrap())
+    let output = log.into_stream(stream::empty().boxed(), ApiVersion::DOCKER_23);
+    to_text(output.try_collect().await.unwrap())
 }
 
 #[tokio::test]
@@ -143,11 +144,24 @@ async fn half_written_damaged_and_truncated_files_are_followed() {
     assert_eq!(read(), "a\n");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_silent_log_is_polled_only_before_docker_23() {
+    for (api, is_polled) in [(ApiVersion::OLDEST, true), (ApiVersion::DOCKER_23, false)] {
+        let log = TestLog::new(false);
+        let followed = log.open(&both_streams()).await;
+        let mut output = followed.into_stream(stream::pending().boxed(), api);
+        assert!(timeout(SILENCE_TIMEOUT / 2, output.next()).await.is_err());
+        log.print(1, "stdout", "unannounced\n");
+        assert_eq!(timeout(SILENCE_TIMEOUT, output.next()).await.is_ok(), is_polled, "{api:?}");
+    }
+}
+
 #[tokio::test]
 async fn an_error_of_docker_comes_after_the_lines() {
     let log = TestLog::new(false);
     log.print(1, "stdout", "last\n");
     let activity = stream::iter([Err(RuntimeError::Unavailable("stopped".into()))]).boxed();
-    let pieces: Vec<_> = log.open(&both_streams()).await.into_stream(activity).collect().await;
+    let followed = log.open(&both_streams()).await;
+    let pieces: Vec<_> = followed.into_stream(activity, ApiVersion::DOCKER_23).collect().await;
     assert!(matches!(pieces[..], [Ok(_), Err(RuntimeError::Unavailable(_))]), "{pieces:?}");
 }
