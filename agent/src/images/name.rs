@@ -17,6 +17,13 @@ pub fn reference(name: &str, image: &Image) -> String {
     best.unwrap_or_else(|| image.id.clone())
 }
 
+/// Whether Docker has pulled `image` from the repository of `name`, or has pushed it there.
+pub(super) fn is_in_repository_of(name: &str, image: &Image) -> bool {
+    let repository_of = |name: &str| without_tag_and_digest(&canonical(name)).to_owned();
+    let wanted_repository = repository_of(name);
+    image.remote_repositories.iter().any(|remote| repository_of(remote) == wanted_repository)
+}
+
 /// Returns the image name without its tag and digest.
 fn without_tag_and_digest(name: &str) -> &str {
     split_tag(name.split_once('@').map_or(name, |(rest, _)| rest)).0

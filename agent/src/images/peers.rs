@@ -1,9 +1,8 @@
 //! Fetches images from other nodes.
 //!
-//! A node's *own image* is one that Skiff did not pull from a registry: the user has built or
-//! loaded it, or it is a copy from another node. That node's pods run the image whatever a registry
-//! has under the same name. So the other nodes ask for an own image first, and for any other image
-//! only if no registry provides it.
+//! A node's *own image* is one that the user has built or loaded there, or a copy of such an image.
+//! That node's pods run the image whatever a registry has under the same name. So the other nodes
+//! ask for an own image first, and for any other image only if no registry provides it.
 //!
 //! Agents serve their images to each other over HTTPS, and authenticate with their node
 //! certificates. Docker itself is not reachable from outside. Nodes whose status lists the image
@@ -52,6 +51,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest wait for a node to say whether it has an own image. The time is short, because every
 /// first pull of an image waits for the slowest node.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest wait for the TCP connection of that question. A node's kernel accepts a connection
+/// even while the agent is busy, so only a node that is down or unreachable needs this long.
+const QUESTION_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of bytes to read from the body of an error response.
 const MAX_ERROR_BODY_BYTES: usize = 1024;
 /// The port of another node's agent, unless its Node object specifies a different port.
@@ -60,6 +62,19 @@ const DEFAULT_AGENT_PORT: u16 = 10250;
 /// The HTTP header that identifies pull secrets. In a request it lists the pod's secrets. In a
 /// response it lists the secrets that give access to the image.
 pub const ACCESS_HEADER: &str = "skiff-image-access";
+
+/// The HTTP header with which a node says that its own image is a copy from another node.
+pub(crate) const COPY_HEADER: &str = "skiff-image-copy";
+
+/// How a node has got an own image. An original sorts first, because the user may have rebuilt it
+/// since the copies were made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Ownership {
+    /// The user has built or loaded the image on that node.
+    Original,
+    /// The node has fetched the image from another node.
+    Copy,
+}
 
 /// Another node's positive response to a request for an image. It contains the image's data as a
 /// stream.
@@ -116,8 +131,8 @@ impl ClusterPeers {
     ) -> anyhow::Result<http::Response<Incoming>> {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let address = agent_address(node).context("the node has no internal IP address")?;
-        send_to_agent(self.client_tls_config().await?, name, address, http::Request::get(path))
-            .await
+        let tls = self.client_tls_config().await?;
+        send_to_agent(tls, name, address, DIAL_TIMEOUT, http::Request::get(path)).await
     }
 
     /// Returns the TLS configuration for requests to other nodes. Obtains a new client certificate
@@ -142,20 +157,20 @@ impl ClusterPeers {
         nodes_to_request_image_from(&nodes, &self.node, name, sandbox_image::architecture())
     }
 
-    /// Asks a node whether `name` is an own image there. If the node does not answer, its status
+    /// Asks a node whether `name` is an own image there. If the node cannot tell, its status
     /// decides.
-    async fn has_own_image(&self, candidate: &CandidateNode, name: &str) -> bool {
+    async fn ask_for_ownership(&self, candidate: &CandidateNode, name: &str) -> Option<Ownership> {
         let question = async {
             anyhow::ensure!(candidate.ready, "the node is not ready");
             let name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
             let request = http::Request::get(format!("/images/own?name={name}"));
             let tls = self.client_tls_config().await?;
-            send_to_agent(tls, &candidate.node, candidate.address, request).await
+            let CandidateNode { node, address, .. } = candidate;
+            send_to_agent(tls, node, *address, QUESTION_CONNECT_TIMEOUT, request).await
         };
-        match tokio::time::timeout(QUESTION_TIMEOUT, question).await {
-            Ok(Ok(response)) => response.status() == http::StatusCode::NO_CONTENT,
-            Ok(Err(_)) | Err(_) => candidate.lists_own_image,
-        }
+        let response = tokio::time::timeout(QUESTION_TIMEOUT, question).await;
+        let response = response.ok().and_then(Result::ok);
+        candidate.ownership_from(response.map(|response| response.map(drop)))
     }
 
     /// Requests the image `name` from each of the `candidates` in turn.
@@ -207,20 +222,24 @@ impl Peers for ClusterPeers {
     }
 
     async fn own_offers(&self, name: &str) -> BoxStream<'_, Result<Offer, String>> {
-        let candidates = self.candidates(name).await;
+        // The pull must not depend on the masters, because static pods start without them.
+        let candidates = tokio::time::timeout(QUESTION_TIMEOUT, self.candidates(name)).await;
+        let candidates = candidates.unwrap_or_default();
         let mut questions = Vec::new();
         for candidate in &candidates {
-            questions.push(self.has_own_image(candidate, name));
+            questions.push(self.ask_for_ownership(candidate, name));
         }
         let answers = futures::future::join_all(questions).await;
 
         let mut owners = Vec::new();
-        for (candidate, has_own_image) in candidates.into_iter().zip(answers) {
-            if has_own_image {
+        for (candidate, answer) in candidates.into_iter().zip(answers) {
+            if let Some(ownership) = answer {
                 // The node has the image even if its status does not list it yet.
-                owners.push(CandidateNode { lists_image: true, ..candidate });
+                owners.push((ownership, CandidateNode { lists_image: true, ..candidate }));
             }
         }
+        owners.sort_by_key(|(ownership, _)| *ownership);
+        let owners = owners.into_iter().map(|(_, owner)| owner).collect();
         self.request_from(owners, name, &Access::of([]))
     }
 }
@@ -238,9 +257,24 @@ struct CandidateNode {
     ready: bool,
 }
 
+impl CandidateNode {
+    /// Interprets the node's response to the question whether it has an own image.
+    fn ownership_from(&self, response: Option<http::Response<()>>) -> Option<Ownership> {
+        let is_copy =
+            response.as_ref().is_some_and(|response| response.headers().contains_key(COPY_HEADER));
+        match response.map(|response| response.status()) {
+            Some(http::StatusCode::NO_CONTENT) if is_copy => Some(Ownership::Copy),
+            Some(http::StatusCode::NO_CONTENT) => Some(Ownership::Original),
+            Some(http::StatusCode::NOT_FOUND) => None,
+            // The node or its Docker is down.
+            _ => self.lists_own_image.then_some(Ownership::Copy),
+        }
+    }
+}
+
 /// Chooses the nodes to ask for `image`. A node must have the architecture `arch`, and must not be
 /// quarantined. It must also be ready, or list the image in its status. Nodes that list the image
-/// come first.
+/// come first, beginning with those that list it as an own image.
 fn nodes_to_request_image_from(
     nodes: &[Node],
     local_node: &str,
@@ -272,7 +306,8 @@ fn nodes_to_request_image_from(
         })
         .collect();
     candidates.sort_by(|a, b| {
-        (!a.lists_image, !a.ready, &a.node).cmp(&(!b.lists_image, !b.ready, &b.node))
+        let rank = |node: &CandidateNode| (!node.lists_image, !node.ready, !node.lists_own_image);
+        (rank(a), &a.node).cmp(&(rank(b), &b.node))
     });
     candidates.truncate(MAX_CANDIDATES);
     candidates
@@ -298,19 +333,20 @@ async fn send_to_agent(
     tls: Arc<ClientConfig>,
     node: &str,
     address: SocketAddr,
+    connect_timeout: Duration,
     request: http::request::Builder,
 ) -> anyhow::Result<http::Response<Incoming>> {
     // Verify the certificate against the node's name, so that another machine with the same IP
     // address is rejected.
     let server = skiff_http::server_name(node)?;
-    let dial = async {
-        let stream = TcpStream::connect(address).await?;
+    let stream = tokio::time::timeout(connect_timeout, TcpStream::connect(address)).await??;
+    let handshake = async {
         stream.set_nodelay(true)?;
         // Use a large read buffer, because the TLS library alone reads only 4 KiB with each system
         // call.
         skiff_http::connect_tls(tls, server, BufReader::with_capacity(256 << 10, stream)).await
     };
-    let stream = tokio::time::timeout(DIAL_TIMEOUT, dial).await??;
+    let stream = tokio::time::timeout(DIAL_TIMEOUT, handshake).await??;
     let request = request.header(http::header::HOST, node).body(Empty::<Bytes>::new())?;
     Ok(tokio::time::timeout(RESPONSE_TIMEOUT, skiff_http::send_once(stream, request)).await??)
 }
@@ -328,6 +364,7 @@ async fn request_image(
         tls,
         &candidate.node,
         candidate.address,
+        DIAL_TIMEOUT,
         request.header(ACCESS_HEADER, pod_access),
     )
     .await?;
@@ -416,6 +453,25 @@ mod tests {
             let node = node_with_images("down", "Unknown", "amd64", names);
             let found = nodes_to_request_image_from(&[node], "me", "web:1", "amd64");
             assert_eq!(found[0].lists_own_image, expected);
+        }
+    }
+
+    #[test]
+    fn the_status_decides_only_if_the_node_cannot_tell() {
+        let response = |status: u16| http::Response::builder().status(status);
+        let cases = [
+            (Some(response(204)), "other:1", Some(Ownership::Original)),
+            (Some(response(204).header(COPY_HEADER, "true")), "other:1", Some(Ownership::Copy)),
+            (Some(response(404)), "web:1", None),
+            (Some(response(503)), "web:1", Some(Ownership::Copy)),
+            (None, "web:1", Some(Ownership::Copy)),
+            (None, "other:1", None),
+        ];
+        for (index, (response, listed, expected)) in cases.into_iter().enumerate() {
+            let node = node_with_images("a", "True", "amd64", json!([listed]));
+            let found = nodes_to_request_image_from(&[node], "me", "web:1", "amd64");
+            let response = response.map(|response| response.body(()).unwrap());
+            assert_eq!(found[0].ownership_from(response), expected, "case {index}");
         }
     }
 

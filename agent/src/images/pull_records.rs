@@ -72,13 +72,18 @@ struct Saved {
     from_registry: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     loaded: Option<bool>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    copy_of_own: bool,
 }
 
 /// The source of an image on this node. If the same image has arrived from several sources, only
 /// one is remembered. The variant that is declared last here wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ImageSource {
+    /// The image was copied from another node, because its preferred source had failed.
     Node,
+    /// The image is a copy of an image that the user built or loaded on another node.
+    CopyOfOwn,
     /// The image was either copied from another node or imported by the user. Skiff 0.1.4 did not
     /// write to `images.json` which of the two happened.
     NodeOrLoaded,
@@ -91,6 +96,7 @@ impl Saved {
         Some(match (self.from_registry?, self.loaded) {
             (true, _) => ImageSource::Registry,
             (false, Some(true)) => ImageSource::Loaded,
+            (false, Some(false)) if self.copy_of_own => ImageSource::CopyOfOwn,
             (false, Some(false)) => ImageSource::Node,
             (false, None) => ImageSource::NodeOrLoaded,
         })
@@ -184,12 +190,12 @@ impl PullRecords {
         origin.map_or(!image.digests.is_empty(), |origin| origin >= ImageSource::Registry)
     }
 
-    /// Returns whether Skiff pulled `image` from a registry under this `name`. That is assumed if
-    /// the pull's record does not say where the image came from.
-    pub(super) fn is_pulled_from_registry(&self, name: &str, image: &Image) -> bool {
+    /// Returns the source from which Skiff got `image` under this `name`, or `None` if Skiff did not
+    /// get it. A record that does not say where the image came from means a registry.
+    pub(super) fn source_of(&self, name: &str, image: &Image) -> Option<ImageSource> {
         let has_record = self.get(name).is_some_and(|record| record.is(image));
         let origin = self.origins.lock().get(&image.id).copied();
-        has_record && origin.is_none_or(|origin| origin == ImageSource::Registry)
+        has_record.then_some(origin.unwrap_or(ImageSource::Registry))
     }
 
     /// Returns whether the user has imported, or may have imported, the image `id` with
@@ -451,7 +457,8 @@ impl PullRecords {
             let from_registry = origin.map(|origin| origin == ImageSource::Registry);
             let is_certain = |origin: &ImageSource| *origin != ImageSource::NodeOrLoaded;
             let loaded = origin.filter(is_certain).map(|origin| origin == ImageSource::Loaded);
-            (name.clone(), Saved { record: record.clone(), from_registry, loaded })
+            let copy_of_own = origin == Some(ImageSource::CopyOfOwn);
+            (name.clone(), Saved { record: record.clone(), from_registry, loaded, copy_of_own })
         };
         images.iter().map(saved).collect()
     }

@@ -3,6 +3,7 @@
 use futures::stream::{self, BoxStream};
 use serde_json::json;
 
+use super::peers::Ownership;
 use super::*;
 use crate::runtime::fake::FakeRuntime;
 
@@ -126,11 +127,57 @@ async fn an_image_that_skiff_pulled_from_a_registry_is_no_own_image() {
     let images = Images::new(fake);
     images.pull("pulled:1", &[], &|_| {}).await.unwrap();
     images.load(image_archive("loaded:1")).await.unwrap();
+    let original = Some(Ownership::Original);
     for (name, expected) in
-        [("built:1", true), ("loaded:1", true), ("pulled:1", false), ("missing:1", false)]
+        [("built:1", original), ("loaded:1", original), ("pulled:1", None), ("missing:1", None)]
     {
-        assert_eq!(images.is_own(name).await.unwrap(), expected, "{name}");
+        assert_eq!(images.ownership(name).await.unwrap(), expected, "{name}");
     }
+}
+
+#[test]
+fn a_pulled_image_is_in_no_other_repository_after_a_rename() {
+    let image = Image { remote_repositories: vec!["nginx".into()], ..Image::default() };
+    assert!(name::is_in_repository_of("docker.io/library/nginx:1", &image));
+    assert!(!name::is_in_repository_of("web:1", &image));
+}
+
+#[tokio::test]
+async fn only_the_copy_of_an_own_image_is_offered_as_an_own_image() {
+    for (source, expected) in
+        [(ImageSource::CopyOfOwn, Some(Ownership::Copy)), (ImageSource::Node, None)]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let fake = Arc::new(FakeRuntime::new());
+        fake.add_image("a:1");
+        let id = fake.image("a:1").await.unwrap().unwrap().id;
+        let records = PullRecords::open(dir.path());
+        records.brought("a:1", &id, Access::Everybody, Timestamp::now());
+        records.record_origin(&id, source);
+        let images = Images::new(fake).with(Arc::new(Alone), PullRecords::open(dir.path()));
+        assert_eq!(images.ownership("a:1").await.unwrap(), expected, "{source:?}");
+    }
+}
+
+#[tokio::test]
+async fn any_copy_replaces_the_own_image_of_a_node_that_is_down() {
+    struct BuilderIsDown(ScriptedPeers);
+    #[async_trait::async_trait]
+    impl Peers for BuilderIsDown {
+        async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, Result<Offer, String>> {
+            self.0.offers(name, pod).await
+        }
+
+        async fn own_offers(&self, _: &str) -> BoxStream<'_, Result<Offer, String>> {
+            Box::pin(stream::iter([Err("node builder is not ready".to_owned())]))
+        }
+    }
+    let fake = Arc::new(FakeRuntime::new());
+    fake.add_remote_image("a:1");
+    let peers = BuilderIsDown(ScriptedPeers(vec![("n", PeerBehaviour::Send)]));
+    let images = Images::new(fake).with(Arc::new(peers), PullRecords::default());
+    let pulled = images.pull("a:1", &[], &|_| {}).await.unwrap();
+    assert_eq!(pulled.node.as_deref(), Some("n"));
 }
 
 #[tokio::test]

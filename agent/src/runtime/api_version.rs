@@ -15,9 +15,9 @@ impl ApiVersion {
     pub(super) const OLDEST: Self = Self(41);
     /// The API version of Docker 23.0.
     pub(super) const DOCKER_23: Self = Self(42);
-    /// The API version that Skiff prefers. It is the version of Docker 29.0. Listing CDI (Container
-    /// Device Interface) devices needs at least version 1.50.
-    const PREFERRED: Self = Self(52);
+    /// The API version that Skiff prefers. It is the version of Docker 29.2. Listing CDI (Container
+    /// Device Interface) devices needs at least version 1.50, and an image's origin needs 1.53.
+    const PREFERRED: Self = Self(53);
 
     /// Returns Skiff's preferred API version if Docker supports it, and otherwise the nearest
     /// supported version. `oldest` and `newest` are the fields `MinAPIVersion` and `ApiVersion` of
@@ -74,7 +74,7 @@ mod tests {
         let docker = Docker::new(&socket);
         let login =
             Credentials { username: "u".into(), password: "p".into(), registry: "r".into() };
-        let cases = [("1.12", "1.41", "1.41"), ("1.44", "1.55", "1.52"), ("1.60", "1.100", "1.60")];
+        let cases = [("1.12", "1.41", "1.41"), ("1.44", "1.55", "1.53"), ("1.60", "1.100", "1.60")];
         for (oldest, newest, expected) in cases {
             let paths = Mutex::new(Vec::new());
             // The mock Docker sends this same body in response to every request.

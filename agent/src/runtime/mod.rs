@@ -451,6 +451,9 @@ pub struct Image {
     pub tags: Vec<String>,
     /// The image's names that have a digest, such as `nginx@sha256:…`.
     pub digests: Vec<String>,
+    /// The repositories, such as `nginx`, from which Docker has pulled the image or to which it has
+    /// pushed the image. With the containerd image store, only Docker 29.2 or newer reports them.
+    pub remote_repositories: Vec<String>,
     /// The image's size on disk, in bytes.
     pub size: i64,
     /// The user that the image sets with `USER`. An empty string means root.

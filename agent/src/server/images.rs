@@ -17,7 +17,7 @@ use serde_json::json;
 use super::backend::{Backend, BackendError};
 use crate::images::access::Access;
 use crate::images::normalized;
-use crate::images::peers::ACCESS_HEADER;
+use crate::images::peers::{ACCESS_HEADER, COPY_HEADER, Ownership};
 use crate::runtime::RuntimeError;
 
 type SharedBackend = Arc<dyn Backend>;
@@ -77,15 +77,18 @@ pub(super) async fn export_image(
     Ok((response_headers, Body::from_stream(tar)).into_response())
 }
 
-/// Handles `GET /images/own?name=…`, which succeeds if this node has the image, and Skiff did not
-/// pull it from a registry.
+/// Handles `GET /images/own?name=…`, which succeeds if this node has the image, and the user has
+/// built or loaded it on a node.
 pub(super) async fn confirm_own_image(
     State(node): State<SharedBackend>,
     Query(named): Query<Named>,
 ) -> Result<Response, BackendError> {
     let name = named.normalized_name()?;
-    let is_own = node.images().is_own(&name).await?;
-    Ok(if is_own { StatusCode::NO_CONTENT } else { StatusCode::NOT_FOUND }.into_response())
+    Ok(match node.images().ownership(&name).await? {
+        Some(Ownership::Original) => StatusCode::NO_CONTENT.into_response(),
+        Some(Ownership::Copy) => (StatusCode::NO_CONTENT, [(COPY_HEADER, "true")]).into_response(),
+        None => StatusCode::NOT_FOUND.into_response(),
+    })
 }
 
 /// Handles `POST /images`, which loads images from an archive in the format of `docker save`.

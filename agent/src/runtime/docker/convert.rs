@@ -373,6 +373,7 @@ fn parse_docker_time(text: &str) -> Option<Timestamp> {
 /// name but no content. The containerd image store keeps such a name after it has loaded an
 /// incomplete archive.
 pub(super) fn image_from_inspect(response: ImageInspect) -> Option<Image> {
+    let remote_repositories = remote_repositories(&response);
     let config = response.config.unwrap_or_default();
     let entrypoint = config.entrypoint.unwrap_or_default();
     let command = config.cmd.unwrap_or_default();
@@ -382,12 +383,26 @@ pub(super) fn image_from_inspect(response: ImageInspect) -> Option<Image> {
         id: response.id.unwrap_or_default(),
         tags: without_digest_names(response.repo_tags.unwrap_or_default()),
         digests: response.repo_digests.unwrap_or_default(),
+        remote_repositories,
         size: response.size.unwrap_or_default(),
         user: config.user.unwrap_or_default(),
         has_command,
         entrypoint,
         command,
     })
+}
+
+/// Lists the repositories from which Docker has pulled an image, or to which it has pushed it.
+fn remote_repositories(image: &ImageInspect) -> Vec<String> {
+    // Docker's classic image store gets a digest only from a registry. The containerd image store
+    // gives every image its ID as a digest, and records the registries in the image's identity.
+    let digests = image.repo_digests.iter().flatten().filter_map(|name| name.split_once('@'));
+    let registry_digests = digests.filter(|(_, digest)| image.id.as_deref() != Some(*digest));
+    let from_digests = registry_digests.map(|(repository, _)| repository.to_owned());
+
+    let pulls = image.identity.iter().flat_map(|identity| identity.pull.iter().flatten());
+    let from_identity = pulls.filter_map(|pull| pull.repository.clone());
+    from_digests.chain(from_identity).collect()
 }
 
 /// Removes the names that contain a digest. The containerd image store lists such names among an
@@ -618,6 +633,28 @@ mod tests {
                 to_docker_host_config(&ContainerSpec { privileged, ..Default::default() }, None)
                     .cgroupns_mode;
             assert_eq!(mode == Some(HostConfigCgroupnsModeEnum::HOST), privileged);
+        }
+    }
+
+    #[test]
+    fn only_a_registry_gives_an_image_a_remote_repository() {
+        let pulled = serde_json::json!({"Pull": [{"Repository": "docker.io/library/web"}]});
+        let cases = [
+            ("classic store, built", vec![], None, vec![]),
+            ("classic store, pulled", vec!["web@sha256:b"], None, vec!["web"]),
+            ("containerd, built", vec!["web@sha256:a"], None, vec![]),
+            (
+                "containerd, pulled",
+                vec!["web@sha256:a"],
+                Some(pulled),
+                vec!["docker.io/library/web"],
+            ),
+        ];
+        for (name, digests, identity, expected) in cases {
+            let image =
+                serde_json::json!({"Id": "sha256:a", "RepoDigests": digests, "Identity": identity});
+            let image: ImageInspect = serde_json::from_value(image).unwrap();
+            assert_eq!(remote_repositories(&image), expected, "{name}");
         }
     }
 
