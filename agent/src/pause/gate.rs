@@ -144,16 +144,25 @@ pub(crate) struct PauseBlocker {
 impl PauseBlocker {
     /// Runs `work`, and blocks pauses only until the command of the exec session `session` has
     /// started. A command cannot start in a paused container, but a pause does not harm it later.
-    pub(crate) async fn release_when_started<T>(
+    pub(crate) fn release_when_started<T>(
         self,
         runtime: &dyn Runtime,
         session: &str,
         work: impl Future<Output = T>,
+    ) -> impl Future<Output = T> {
+        // An error means that the command will not start, so the blocker is not needed either.
+        self.release_when(runtime.exec_outlasts(session, Duration::ZERO), work)
+    }
+
+    /// Runs `work`, and blocks pauses only until `event` has finished.
+    pub(crate) async fn release_when<T>(
+        self,
+        event: impl Future,
+        work: impl Future<Output = T>,
     ) -> T {
         let mut work = pin!(work);
         let release = async move {
-            // An error means that the command will not start, so the blocker is not needed either.
-            let _ = runtime.exec_outlasts(session, Duration::ZERO).await;
+            let _ = event.await;
             drop(self);
         };
         tokio::select! {

@@ -10,8 +10,8 @@
 //! - `container.rs` pauses and resumes one container.
 //! - `record.rs` remembers the paused containers on disk.
 //!
-//! Left out: pausing a pod while one of its containers stops. Docker's timer for the grace period
-//! cannot be halted, so the pause waits until the container has stopped.
+//! Left out: halting the grace period of a container that stops, because Docker cannot do that. So
+//! a pause waits until the container has stopped, unless the stop takes unusually long.
 
 mod container;
 mod gate;

@@ -166,6 +166,17 @@ async fn a_pause_and_a_blocker_wait_for_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn long_work_can_allow_pauses_before_it_ends() {
+    let node = Node::new();
+    let blocker = node.pauses.gates.of("a").block_pauses().await;
+    let started_at = Instant::now();
+    let work = blocker.release_when(sleep(40 * SECOND), sleep(3600 * SECOND));
+    let pause = async { node.pause(&["a"]).await.map(|_| started_at.elapsed().as_secs()) };
+    let ((), seconds_until_pause) = tokio::join!(work, pause);
+    assert_eq!(seconds_until_pause.unwrap(), 40);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_next_agent_resumes_exactly_the_recorded_containers() {
     let node = Node::new();
     let recorded = node.start("a", "db").await;

@@ -19,7 +19,7 @@ use k8s_openapi::api::core::v1::{LifecycleHandler, Pod};
 use skiff_api::pod::{container_named, spec, uid};
 use skiff_api::reasons;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::super::context::Context;
 use super::super::hooks;
@@ -45,6 +45,12 @@ const MAX_LOG_MESSAGE_LINES: i64 = 80;
 /// The minimum time between a container's stop signal and the kill. It applies even if the
 /// `preStop` hook has used up the grace period. The kubelet does the same.
 const MIN_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);
+
+/// A pause would use up a part of the grace period, so no pause begins during this first part of a
+/// stop. Later pauses are allowed, because a pod that drains for an hour must not prevent a backup.
+const UNDISTURBED_STOP_TIME: Duration = Duration::from_secs(40);
+/// The time that Docker gets to send the stop signal before a pause may begin.
+const SIGNAL_TIME: Duration = Duration::from_secs(5);
 
 /// A killed container needs CPU time to exit, so its CPU limit can make the exit very slow. If the
 /// container has not exited this long after the kill, the agent removes its CPU limit.
@@ -170,13 +176,19 @@ pub struct Stop {
 /// The hook starts at once, but the signal waits for the containers that must stop first. So a
 /// sidecar proxy can begin to drain its connections while the application still uses the proxy.
 pub async fn stop(ctx: &Context, pod: &Pod, stop: Stop) -> Result<Option<Container>, RuntimeError> {
+    let blocker = ctx.pause_gate(pod).block_pauses().await;
+    let stopping = Box::pin(stop_gracefully(ctx, pod, stop));
+    blocker.release_when(sleep(UNDISTURBED_STOP_TIME), stopping).await
+}
+
+async fn stop_gracefully(
+    ctx: &Context,
+    pod: &Pod,
+    stop: Stop,
+) -> Result<Option<Container>, RuntimeError> {
     let Stop { name, id, grace, message, ips, turn } = stop;
     let name = name.as_str();
     let id = id.as_str();
-
-    // Docker resumes a paused container when it sends a signal. A pause would also use up a part of
-    // the grace period.
-    let _blocker = ctx.pause_gate(pod).block_pauses().await;
 
     // A stop has a message only if its purpose is a restart.
     if !message.is_empty() {
@@ -194,12 +206,17 @@ pub async fn stop(ctx: &Context, pod: &Pod, stop: Stop) -> Result<Option<Contain
     // Wait for the containers that must stop first. When the grace period is over, go on anyway.
     let _ = tokio::time::timeout(remaining_grace(), turn.wait_for_preceding_containers()).await;
 
+    // Docker resumes a paused container when it sends a signal, so wait for the end of a pause.
+    let blocker = ctx.pause_gate(pod).block_pauses().await;
+
     // Send the stop signal. Even if the grace period is used up, the container gets a short time
     // before it is killed. That time is never longer than the whole grace period.
     let minimum_time = MIN_GRACE_AFTER_HOOK.min(grace);
     let time_until_kill = remaining_grace().max(minimum_time);
     let remove_cpu_limit = async || lift_cpu_limit(ctx, pod, id).await;
-    stop_even_if_throttled(ctx.runtime.as_ref(), id, time_until_kill, remove_cpu_limit).await?;
+    let stopping =
+        stop_even_if_throttled(ctx.runtime.as_ref(), id, time_until_kill, remove_cpu_limit);
+    blocker.release_when(sleep(SIGNAL_TIME), stopping).await?;
 
     // Read the container's final state.
     match ctx.runtime.inspect(id).await {
