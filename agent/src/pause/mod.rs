@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use futures::future::join_all;
+use skiff_api::volume_snapshot::PAUSE_LIMIT;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -149,7 +150,10 @@ impl PodPauses {
 
         let deadline = begun_rx.await.context(AGENT_STOPS)??;
         let Ok(result) = timeout_at(deadline, all_paused(paused_rx)).await else {
-            bail!("cannot pause the pods, because Docker did not respond within {limit:?}");
+            bail!(
+                "cannot pause the pods, because Docker did not respond within {limit:?}; allow a \
+                 longer pause with the claim's annotation {PAUSE_LIMIT}"
+            );
         };
         result.context("cannot pause a container")?;
         if self.cancel.is_cancelled() {

@@ -103,6 +103,15 @@ async fn a_late_pause_is_undone_even_if_the_caller_has_gone() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_limit_that_is_too_short_for_docker_names_the_annotation() {
+    let node = Node::new();
+    node.start("a", "db").await;
+    node.runtime.slow_pauses(2 * LIMIT);
+    let error = node.pause(&["a"]).await.err().unwrap();
+    assert!(error.to_string().contains(PAUSE_LIMIT), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_container_may_exit_just_before_its_pause() {
     let node = Node::new();
     let id = node.start("a", "db").await;
