@@ -38,6 +38,8 @@ pub struct Assignment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Step {
+    /// Wait until no writer is starting or stopping a container, so that `Pause` need not wait.
+    WaitForWriters,
     /// Pause the writers.
     Pause,
     /// Send the writers' cached writes to the nodes that store their volumes over NFS.

@@ -162,12 +162,20 @@ impl PodPauses {
         Ok(Pause { deadline, end, end_on_drop, resumed_rx })
     }
 
-    /// Closes the pods' gates, and finds the containers to pause.
-    async fn prepare(
+    /// Waits until a pause of these pods could begin at once.
+    pub(crate) async fn wait_until_pausable(
         &self,
         pod_uids: &[String],
         limit: Duration,
-    ) -> anyhow::Result<(Vec<ClosedGate>, PauseRecord)> {
+    ) -> anyhow::Result<()> {
+        self.close_gates(pod_uids, limit).await.map(drop)
+    }
+
+    async fn close_gates(
+        &self,
+        pod_uids: &[String],
+        limit: Duration,
+    ) -> anyhow::Result<Vec<ClosedGate>> {
         let longest_wait = BUSY_POD_TIMEOUT.saturating_add(limit);
         let Ok(gates) = timeout(longest_wait, self.gates.close_all(pod_uids)).await else {
             bail!(
@@ -175,6 +183,16 @@ impl PodPauses {
                  stopping or paused for another copy; try again later"
             );
         };
+        Ok(gates)
+    }
+
+    /// Closes the pods' gates, and finds the containers to pause.
+    async fn prepare(
+        &self,
+        pod_uids: &[String],
+        limit: Duration,
+    ) -> anyhow::Result<(Vec<ClosedGate>, PauseRecord)> {
+        let gates = self.close_gates(pod_uids, limit).await?;
 
         // The gates are closed, so no container starts after it was listed.
         let listings = join_all(pod_uids.iter().map(|uid| self.containers_to_pause(uid))).await;

@@ -186,6 +186,20 @@ async fn long_work_can_allow_pauses_before_it_ends() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_wait_for_a_busy_pod_pauses_nothing() {
+    let node = Node::new();
+    let id = node.start("a", "db").await;
+    let uids = ["a".to_owned()];
+    let blocker = node.pauses.gates.of("a").block_pauses().await;
+    assert!(node.pauses.wait_until_pausable(&uids, LIMIT).await.is_err());
+
+    drop(blocker);
+    node.pauses.wait_until_pausable(&uids, LIMIT).await.unwrap();
+    assert!(!node.runtime.calls().contains(&format!("pause {id}")));
+    assert!(node.pause(&["a"]).await.unwrap().resume().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_next_agent_resumes_exactly_the_recorded_containers() {
     let node = Node::new();
     let recorded = node.start("a", "db").await;

@@ -124,7 +124,7 @@ impl<'a> BackupTarWriter<'a> {
                     let is_member =
                         |volume: &mut PersistentVolume| group.volumes.contains(&volume.name_any());
                     let members = pending.extract_if(.., is_member).collect();
-                    self.add_group(&group, members).await?;
+                    self.add_group(group, members).await?;
                 }
                 None => failures.extend(self.add_volume(pending.remove(0), None).await?),
             }
@@ -136,7 +136,7 @@ impl<'a> BackupTarWriter<'a> {
     /// Another attempt would pause the pods again, and would show another instant.
     async fn add_group(
         &mut self,
-        group: &Group,
+        mut group: Group,
         members: Vec<PersistentVolume>,
     ) -> anyhow::Result<()> {
         self.done.extend(group.volumes.iter().cloned());
@@ -144,7 +144,7 @@ impl<'a> BackupTarWriter<'a> {
         let room = self.tar.get_ref().room().left()?;
         let device = self.part.metadata()?.dev();
         let max_bytes = |node: &Node| volumes::stores_on_device(node, device).then_some(room);
-        let snapshot = match Snapshot::take(self.client, group, &max_bytes).await {
+        let snapshot = match Snapshot::take(self.client, &mut group, &max_bytes).await {
             Ok(snapshot) => snapshot,
             Err(error) => {
                 let failure = |volume| anyhow!("cannot save {}: {error:#}", shown(volume));

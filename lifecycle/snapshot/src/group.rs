@@ -25,9 +25,13 @@ pub struct Group {
     /// The names of the PersistentVolumes.
     pub volumes: BTreeSet<String>,
     pub(crate) namespace: String,
+    claims: BTreeSet<String>,
     writers: Vec<String>,
+    /// All nodes that can pause pods.
+    nodes: Vec<Node>,
     pub(crate) assignments: Vec<(Node, Assignment)>,
-    pub(crate) pause_limit: Duration,
+    /// The longest time for which the writers may be paused.
+    pub pause_limit: Duration,
     /// The claims that need an annotation in order to raise `pause_limit`.
     pub(crate) limiting_claims: Vec<String>,
 }
@@ -66,6 +70,39 @@ impl Group {
         Ok(plan_group(volume, others, &claims, &pods, nodes))
     }
 
+    /// Returns an assignment for each pod that has begun to write to the group's volumes since the
+    /// group was found. A large copy takes so long that a rollout or a CronJob may create such pods.
+    pub(crate) async fn find_new_writers(
+        &mut self,
+        client: &Client,
+    ) -> anyhow::Result<Vec<(Node, Assignment)>> {
+        let all = ListParams::default();
+        let pods = Api::<Pod>::namespaced(client.clone(), &self.namespace).list(&all).await?;
+        Ok(self.assign_new_writers(&pods))
+    }
+
+    fn assign_new_writers(&mut self, pods: &[Pod]) -> Vec<(Node, Assignment)> {
+        let nodes = Vec::from_iter(&self.nodes);
+        let users = pods.iter().filter_map(|pod| User::new(pod, &self.claims, &nodes));
+        let writers = Vec::from_iter(users.filter(|user| !user.written_claims.is_empty()));
+        if !writers.is_empty() {
+            self.writers = writers.iter().map(|writer| writer.pod.name_any()).collect();
+        }
+
+        let known_uids = self.assignments.iter().flat_map(|(_, assignment)| &assignment.writers);
+        let known_uids = BTreeSet::from_iter(known_uids.map(String::as_str));
+        let mut assignments = Vec::new();
+        for writer in writers.iter().filter(|writer| !known_uids.contains(uid(writer.pod))) {
+            let assignment = Assignment {
+                writers: vec![uid(writer.pod).to_owned()],
+                pause_limit: self.pause_limit,
+                ..Assignment::default()
+            };
+            assignments.push((writer.node.clone(), assignment));
+        }
+        assignments
+    }
+
     /// Tells the user about a pause of the group's pods.
     pub fn describe_pause(&self, pause: Duration) -> String {
         format!("paused {} for {:.2}s", self.describe_writers(), pause.as_secs_f64())
@@ -97,7 +134,8 @@ fn plan_group(
     let sources = [volume].into_iter().chain(others);
     let sources = sources.filter_map(|volume| Source::new(volume, claims, &nodes));
     let sources = BTreeMap::from_iter(sources.map(|source| (source.claim.name_any(), source)));
-    let users = Vec::from_iter(pods.iter().filter_map(|pod| User::new(pod, &sources, &nodes)));
+    let readable = BTreeSet::from_iter(sources.keys().cloned());
+    let users = Vec::from_iter(pods.iter().filter_map(|pod| User::new(pod, &readable, &nodes)));
 
     let (first_claim, first) =
         sources.iter().find(|(_, source)| source.volume.metadata.name == volume.metadata.name)?;
@@ -126,7 +164,9 @@ fn plan_group(
     Some(Group {
         volumes: sources.iter().map(|source| source.volume.name_any()).collect(),
         namespace: first.claim.namespace().unwrap_or_default(),
+        claims: members.clone(),
         writers: writers.iter().map(|writer| writer.pod.name_any()).collect(),
+        nodes: nodes.iter().map(|node| Node::clone(node)).collect(),
         assignments: nodes.iter().filter_map(assign).collect(),
         pause_limit,
         limiting_claims: limiting_claims.into_iter().collect(),
@@ -165,16 +205,12 @@ impl<'a> Source<'a> {
 }
 
 impl<'a> User<'a> {
-    fn new(
-        pod: &'a Pod,
-        sources: &BTreeMap<String, Source<'_>>,
-        nodes: &[&'a Node],
-    ) -> Option<Self> {
+    fn new(pod: &'a Pod, claims: &BTreeSet<String>, nodes: &[&'a Node]) -> Option<Self> {
         let node = nodes.iter().find(|node| node.name_any() == node_name(pod))?;
         let mut user = Self { pod, node, claims: BTreeSet::new(), written_claims: BTreeSet::new() };
         for volume in spec(pod).volumes.iter().flatten() {
             let claim = claim_name(&pod.name_any(), volume);
-            let Some(claim) = claim.filter(|claim| sources.contains_key(claim)) else { continue };
+            let Some(claim) = claim.filter(|claim| claims.contains(claim)) else { continue };
             let is_read_only =
                 volume.persistent_volume_claim.as_ref().and_then(|source| source.read_only);
             if is_read_only != Some(true) && mounts_writable(pod, &volume.name) {
@@ -227,7 +263,11 @@ mod tests {
             let annotations = limits.get(name).map(|limit| json!({PAUSE_LIMIT: limit}));
             typed(json!({"metadata": {"name": name, "namespace": "shop", "annotations": annotations}}))
         });
-        let pods = Vec::from_iter(pods.split(' ').map(|name| {
+        plan_group(&volumes[0], &volumes[1..], &claims, &parse_pods(pods), &nodes)
+    }
+
+    fn parse_pods(pods: &str) -> Vec<Pod> {
+        Vec::from_iter(pods.split(' ').map(|name| {
             let (node, claims) = name.split_at(1);
             let mounts = claims
                 .chars()
@@ -239,8 +279,7 @@ mod tests {
                 "nodeName": node, "volumes": Vec::from_iter(volumes),
                 "containers": [{"name": "main", "volumeMounts": Vec::from_iter(mounts)}],
             }}))
-        }));
-        plan_group(&volumes[0], &volumes[1..], &claims, &pods, &nodes)
+        }))
     }
 
     #[test]
@@ -261,6 +300,24 @@ mod tests {
                 format!("{}: {}, {}", node.name_any(), volumes.join(" "), writers.join(" "))
             });
             assert_eq!(Vec::from_iter(shown).join("; "), expected, "{pods}");
+        }
+    }
+
+    #[test]
+    fn a_writer_that_appears_during_the_copy_is_paused_too() {
+        for (pods_now, expected, described) in [
+            ("1A", "", "pod shop/1A"),
+            ("1B 2a 3A", "", "pod shop/1A"),
+            ("1A 2A", "2: 2A", "the 2 pods shop/1A, shop/2A"),
+            ("1AB", "1: 1AB", "pod shop/1AB"),
+        ] {
+            let mut group = plan("1A", json!({})).unwrap();
+            let assignments = group.assign_new_writers(&parse_pods(pods_now));
+            let shown = assignments.iter().map(|(node, assignment)| {
+                format!("{}: {}", node.name_any(), assignment.writers.join(" "))
+            });
+            assert_eq!(Vec::from_iter(shown).join("; "), expected, "{pods_now}");
+            assert_eq!(group.describe_writers(), described, "{pods_now}");
         }
     }
 

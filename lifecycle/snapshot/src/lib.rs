@@ -43,7 +43,7 @@ impl Snapshot {
     /// volume can still be read, but only if its files do not change meanwhile.
     pub async fn take(
         client: &Client,
-        group: &Group,
+        group: &mut Group,
         max_bytes: &(dyn Fn(&Node) -> Option<u64> + Sync),
     ) -> anyhow::Result<Option<Self>> {
         let id = uuid::Uuid::new_v4().to_string();
@@ -76,6 +76,7 @@ impl Snapshot {
                 Next::GiveUp { needed } => return Err(too_slow_error(group, Some(needed))),
                 Next::Pause => {
                     obstacle_to_pause.map_or(Ok(()), Err)?;
+                    connections.extend(prepare_pause(client, group, &mut nodes).await?);
                     let started = Instant::now();
                     let is_in_time = copy_during_pause(&nodes).await?;
                     ensure!(is_in_time, too_slow_error(group, None));
@@ -85,6 +86,28 @@ impl Snapshot {
         };
         Ok(Some(Self { id, pause, _connections: connections }))
     }
+}
+
+/// Adds the pods that have appeared during the copy to `nodes`, and returns their connections. Also
+/// waits until all writers can be paused, so that no pod is paused while another node still waits.
+async fn prepare_pause(
+    client: &Client,
+    group: &mut Group,
+    nodes: &mut Vec<NodeSteps>,
+) -> anyhow::Result<Vec<Connection>> {
+    // Wait before looking for new pods, because a pod that stops is often replaced.
+    perform(nodes, &[Step::WaitForWriters]).await?;
+    let new_writers = group.find_new_writers(client).await?;
+    let mut connections = Vec::new();
+    for (node, assignment) in new_writers {
+        // The pod's node may already have the snapshot, so this assignment needs another ID.
+        let id = uuid::Uuid::new_v4().to_string();
+        let steps = NodeSteps::new(client, node.name_any(), &id);
+        connections.push(steps.open(&assignment).await?);
+        steps.perform(&[Step::WaitForWriters]).await?;
+        nodes.push(steps);
+    }
+    Ok(connections)
 }
 
 /// Copies the last changes while all writers are paused. Returns false if the pause has reached its

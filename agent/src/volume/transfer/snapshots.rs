@@ -100,6 +100,10 @@ impl VolumeTransfers {
         let mut outcome = Outcome::default();
         for step in steps {
             let result = match step {
+                Step::WaitForWriters => {
+                    let writers = &snapshot.assignment.writers;
+                    self.pauses.wait_until_pausable(writers, snapshot.pause_limit()).await
+                }
                 Step::Pause => snapshot.pause_writers(&self.pauses).await,
                 Step::Flush => snapshot.flush_writers(&self.space.data_dir).await,
                 Step::Copy => snapshot.clone().copy_changes().await.map(|copied| outcome = copied),
@@ -132,9 +136,12 @@ impl Snapshot {
         copies.get(name).ok_or_else(missing)?.tree.add_to(archive)
     }
 
+    fn pause_limit(&self) -> Duration {
+        self.assignment.pause_limit.min(LONGEST_PAUSE)
+    }
+
     async fn pause_writers(&self, pauses: &PodPauses) -> anyhow::Result<()> {
-        let limit = self.assignment.pause_limit.min(LONGEST_PAUSE);
-        let pause = pauses.pause(&self.assignment.writers, limit).await?;
+        let pause = pauses.pause(&self.assignment.writers, self.pause_limit()).await?;
         *self.pause.lock() = Some(pause);
         Ok(())
     }

@@ -154,7 +154,7 @@ impl VolumePreparationController {
         let nodes = self.context.caches.nodes.all();
         let nodes = Vec::from_iter(nodes.iter().map(|node| Node::clone(node)));
         match Group::find(client, source, &[], &nodes).await? {
-            Some(group) => Snapshot::take(client, &group, &|_| None).await,
+            Some(mut group) => Snapshot::take(client, &mut group, &|_| None).await,
             None => Ok(None),
         }
     }

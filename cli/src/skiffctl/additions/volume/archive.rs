@@ -138,10 +138,10 @@ impl Export<'_> {
 
     /// Takes a snapshot of the volume if a pod writes to it.
     async fn take_snapshot(&self) -> anyhow::Result<Option<Snapshot>> {
-        let Some(group) = Group::find(self.client, self.volume, &[], self.nodes).await? else {
+        let Some(mut group) = Group::find(self.client, self.volume, &[], self.nodes).await? else {
             return Ok(None);
         };
-        let snapshot = Snapshot::take(self.client, &group, &|_| None).await?;
+        let snapshot = Snapshot::take(self.client, &mut group, &|_| None).await?;
         if let Some(pause) = snapshot.as_ref().and_then(|snapshot| snapshot.pause) {
             eprintln!("{}", group.describe_pause(pause));
         }
