@@ -10,6 +10,7 @@
 //! that a node has created also has a PersistentVolume, so it can be reclaimed. Each request to a
 //! node is safe to repeat.
 
+mod failed_clones;
 pub(super) mod plan;
 
 use std::sync::Arc;
@@ -37,6 +38,7 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
+use failed_clones::FailedClones;
 
 /// The condition of a claim whose file system can be expanded only when no pod uses it.
 const RESIZE_PENDING: &str = "FileSystemResizePending";
@@ -48,6 +50,7 @@ const RESIZE_RETRY: Duration = Duration::from_secs(300);
 /// The controller that prepares and expands Skiff's volumes. Each queue key identifies a claim.
 pub(crate) struct VolumePreparationController {
     context: Context,
+    failed_clones: FailedClones,
 }
 
 impl VolumePreparationController {
@@ -62,7 +65,8 @@ impl VolumePreparationController {
             old.filter(|_| before != after)
                 .map_or_else(Vec::new, |pod| pods::claim_keys(pod).collect())
         });
-        (Arc::new(Self { context: context.clone() }), queue)
+        let failed_clones = FailedClones::default();
+        (Arc::new(Self { context: context.clone(), failed_clones }), queue)
     }
 
     /// Reserves the space of a new volume, or copies its initial content. If the volume's node or
@@ -127,36 +131,60 @@ impl VolumePreparationController {
             return Err(Error::Unfinished(why));
         }
         self.record_event(claim, Normal, "Provisioning", format!("Copying volume {source}"));
-        let failed = |why| Error::Unfinished(format!("cannot copy volume {source}: {why}"));
         // Check the clone's node first, so that the source's pods are not paused for nothing.
         self.ready_node_of(volume)?;
-        let snapshot = self.take_snapshot(&before).await;
-        let snapshot = snapshot.map_err(|error| failed(format!("{error:#}")))?;
-        let query = snapshot.as_ref().map(|snapshot| format!("&snapshot={}", snapshot.id));
-        let query = query.unwrap_or_default();
-        let fetch = self.send_request_to_node_of_volume(volume, "/fetch", &query);
+        let nodes = self.context.caches.nodes.all();
+        let nodes = Vec::from_iter(nodes.iter().map(|node| Node::clone(node)));
+        let group = Group::find(&self.context.client, &before, &[], &nodes).await;
+        match group.map_err(|error| copy_error(&before, &format!("{error:#}")))? {
+            Some(group) => self.copy_from_snapshot(&before, group, volume).await?,
+            None => self.copy_files(&before, volume, "").await?,
+        }
+        Ok(true)
+    }
+
+    /// Copies a source that pods write to. Each attempt may pause these pods.
+    async fn copy_from_snapshot(
+        &self,
+        source: &PersistentVolume,
+        mut group: Group,
+        volume: &PersistentVolume,
+    ) -> Result<(), Error> {
+        let name = meta::name(&volume.metadata);
+        let pause_limit = group.pause_limit;
+        self.failed_clones.check_retry_allowed(name, pause_limit)?;
+        let postpone = |error: Error| self.failed_clones.record(name, pause_limit, &error);
+
+        let snapshot = Snapshot::take(&self.context.client, &mut group, &|_| None).await;
+        let snapshot = snapshot.map_err(|error| copy_error(source, &format!("{error:#}")));
+        let Some(snapshot) = snapshot.map_err(postpone)? else {
+            let why = "its node cannot pause pods; upgrade Skiff there, or stop the volume's pods";
+            return Err(copy_error(source, why));
+        };
+        let query = format!("&snapshot={}", snapshot.id);
+        self.copy_files(source, volume, &query).await.map_err(postpone)
+    }
+
+    /// Tells the node of `volume` to fetch the files of `source`. `query` may name a snapshot.
+    async fn copy_files(
+        &self,
+        source: &PersistentVolume,
+        volume: &PersistentVolume,
+        query: &str,
+    ) -> Result<(), Error> {
+        let fetch = self.send_request_to_node_of_volume(volume, "/fetch", query);
         if let Some(response) = fetch.await? {
-            Report::outcome(&response).map_err(failed)?;
+            Report::outcome(&response).map_err(|why| copy_error(source, &why))?;
         }
         // Check that the source's files did not change while they were being copied. Deleting,
         // moving or importing a volume always changes its PersistentVolume before it touches any
         // file. So if the source's PersistentVolume is unchanged, none of these operations has
         // interfered.
-        if self.fetch_volume(source).await? != Some(before) {
-            return Err(Error::Unfinished(format!("volume {source} changed during the copy")));
+        let name = meta::name(&source.metadata);
+        if self.fetch_volume(name).await?.as_ref() != Some(source) {
+            return Err(Error::Unfinished(format!("volume {name} changed during the copy")));
         }
-        Ok(true)
-    }
-
-    /// Takes a snapshot of the source of a clone, if a pod writes to it.
-    async fn take_snapshot(&self, source: &PersistentVolume) -> anyhow::Result<Option<Snapshot>> {
-        let client = &self.context.client;
-        let nodes = self.context.caches.nodes.all();
-        let nodes = Vec::from_iter(nodes.iter().map(|node| Node::clone(node)));
-        match Group::find(client, source, &[], &nodes).await? {
-            Some(mut group) => Snapshot::take(client, &mut group, &|_| None).await,
-            None => Ok(None),
-        }
+        Ok(())
     }
 
     /// Expands the volume's file system if it has one. Then updates the capacity of the
@@ -310,6 +338,10 @@ impl Controller for VolumePreparationController {
             }
         })
     }
+}
+
+fn copy_error(source: &PersistentVolume, why: &str) -> Error {
+    Error::Unfinished(format!("cannot copy volume {}: {why}", meta::name(&source.metadata)))
 }
 
 #[cfg(test)]
