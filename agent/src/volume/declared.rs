@@ -26,6 +26,13 @@ use super::mounts::{RESPONSE_TIMEOUT, run_with_hang_timeout};
 use super::{first_copy, hidden_files, image, subpath};
 use crate::runtime::Mount;
 
+/// The directories of a node that the operating system or many programs share. Add-ons mount them
+/// to inspect or manage the node. An image's `VOLUME` below such a mount could be the directory of
+/// a program on the node, such as `/var/lib/docker`, so the container must not get that directory.
+const SYSTEM_DIRS: &str = "/ /dev /etc /lib /proc /run /sys /sys/fs /usr /usr/lib /usr/local \
+    /usr/share /var /var/cache /var/lib /var/lib/containerd /var/lib/docker /var/lib/kubelet \
+    /var/log /var/run /var/spool";
+
 /// The mounts of a container, by their path in the container. If a mount belongs to a claim, its
 /// entry also has the name of the pod's volume.
 #[derive(Clone)]
@@ -67,8 +74,8 @@ pub(crate) fn claim_mount_at<'a>(
 /// should store the files of an image's `VOLUME` at `path`.
 ///
 /// That is true for every claim, and for most `hostPath` and inline `csi` volumes. A pod that
-/// mounts such a volume read-only, or that mounts the node's `/`, wants to look at the node. It
-/// does not want to store its files there.
+/// mounts such a volume read-only, or that mounts a system directory such as `/` or `/var/lib`,
+/// wants to look at the node. It does not want to store its files there.
 pub(crate) fn storage_mount_at<'a>(
     pod: &Pod,
     container: &'a Container,
@@ -78,14 +85,18 @@ pub(crate) fn storage_mount_at<'a>(
     if is_claim(volume) {
         return Some(mount);
     }
-    let is_root = |path: &str| normalize_container_path(path) == Path::new("/");
-    let has_sub_path =
-        mount.sub_path.iter().chain(&mount.sub_path_expr).any(|sub_path| !is_root(sub_path));
-    let is_node_root =
-        !has_sub_path && volume.host_path.as_ref().is_some_and(|host| is_root(&host.path));
+    let mounts_system_dir = volume.host_path.as_ref().is_some_and(|host| {
+        // At most one of the two fields has a value.
+        let sub_path = mount.sub_path.as_deref().unwrap_or_default();
+        let expression = mount.sub_path_expr.as_deref().unwrap_or_default();
+        let mounted_dir =
+            normalize_container_path(&format!("{}/{sub_path}{expression}", host.path));
+        SYSTEM_DIRS.split_whitespace().any(|dir| mounted_dir == Path::new(dir))
+    });
+    let is_mounted_at_root = normalize_container_path(&mount.mount_path) == Path::new("/");
     let is_read_only = mount.read_only == Some(true)
         || volume.csi.as_ref().is_some_and(|csi| csi.read_only == Some(true));
-    let is_left_out = is_read_only || is_node_root || is_root(&mount.mount_path);
+    let is_left_out = is_read_only || mounts_system_dir || is_mounted_at_root;
     (is_persistent_storage(volume) && !is_left_out).then_some(mount)
 }
 
@@ -340,6 +351,9 @@ mod tests {
             ("a read-only host path", host_path("/srv/db"), true, "", false),
             ("the node's root", host_path("//"), false, "", false),
             ("a part of the node's root", host_path("/"), false, "srv/db", true),
+            ("a system directory", host_path("/var/lib/"), false, "", false),
+            ("a system directory as a subPath", host_path("/var"), false, "log", false),
+            ("a part of a system directory", host_path("/var/lib/db"), false, "", true),
             ("a CSI volume", csi(false), false, "", true),
             ("a read-only CSI volume", csi(true), false, "", false),
             ("a read-only claim", claim, true, "", true),
