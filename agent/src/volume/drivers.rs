@@ -241,6 +241,7 @@ impl Drivers {
         let pod_uid = record::pod_uid_of(pod_dir);
         self.mark_volumes_outdated(pod_uid);
         self.unlimited_claims.send_modify(|claims| claims.retain(|(pod, _), _| pod != pod_uid));
+        marks::mark_volumes_if_pod_has_kubelet_dir(pod_dir);
         if !super::has_volumes_to_tear_down(pod_dir) {
             return Ok(());
         }

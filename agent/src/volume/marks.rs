@@ -9,7 +9,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{mounts, shared};
+use super::{mounts, record, shared};
 use crate::error::ignore_error_kind;
 
 const TEMPORARY_VOLUMES: &str = "temporary-volumes";
@@ -56,6 +56,17 @@ pub(super) fn mark_volumes_as_temporary(pod_dir: &Path) -> std::io::Result<()> {
     std::fs::write(pod_dir.join(TEMPORARY_VOLUMES), "")
 }
 
+/// Marks the volumes as temporary if the pod has an entry in the kubelet's directory. The releases
+/// that create this entry also remove the volumes of finished pods. Their pods lack the mark if they
+/// finish during the upgrade.
+pub(super) fn mark_volumes_if_pod_has_kubelet_dir(pod_dir: &Path) {
+    if record::kubelet_pod_dir(pod_dir).exists()
+        && let Err(error) = mark_volumes_as_temporary(pod_dir)
+    {
+        tracing::debug!(%error, "cannot mark the pod's volumes, so they stay until it is deleted");
+    }
+}
+
 pub(super) fn are_volumes_temporary(pod_dir: &Path) -> bool {
     pod_dir.join(TEMPORARY_VOLUMES).exists()
 }
@@ -76,6 +87,19 @@ mod tests {
         .unwrap();
         let is_used = |path: &str| is_set_up_for_any_pod(Path::new(path), &[pod.path().to_owned()]);
         assert!(is_used("/data/volumes/a") && !is_used("/data/volumes/b"));
+    }
+
+    #[test]
+    fn only_a_pod_with_a_kubelet_dir_is_marked_afterwards() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let pod_dir = data_dir.path().join("pods/a");
+        std::fs::create_dir_all(&pod_dir).unwrap();
+        mark_volumes_if_pod_has_kubelet_dir(&pod_dir);
+        assert!(!are_volumes_temporary(&pod_dir));
+
+        std::fs::create_dir_all(record::kubelet_pod_dir(&pod_dir)).unwrap();
+        mark_volumes_if_pod_has_kubelet_dir(&pod_dir);
+        assert!(are_volumes_temporary(&pod_dir));
     }
 
     #[tokio::test]
