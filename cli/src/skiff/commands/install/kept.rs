@@ -47,6 +47,14 @@ pub(super) fn records() -> Vec<PathBuf> {
     Service::ALL.into_iter().map(record_path).filter(|path| path.exists()).collect()
 }
 
+/// Removes all records, but none of the data.
+pub(super) fn forget_all() -> anyhow::Result<()> {
+    for path in records() {
+        files::write_or_remove_service_file(&path, None, Access::Private)?;
+    }
+    Ok(())
+}
+
 /// Removes the records of a data directory that has been erased.
 pub(crate) fn forget_kept_data(data_dir: &Path) -> anyhow::Result<()> {
     for path in records() {

@@ -12,16 +12,17 @@
 
 use std::path::Path;
 
+use clap::CommandFactory;
 use skiff_files::{Access, is_same_place};
 
 use super::super::down;
 use super::kept::{self, ServiceData};
 use super::service::Service;
 use super::{
-    InstalledService, PACKAGE_PREFIX, choose_installation_prefix, current_binary, files, mounts,
-    systemd,
+    InstalledService, PACKAGE_PREFIX, choose_installation_prefix, current_binary, files,
+    flags_to_arguments, mounts, read_settings, settings, systemd,
 };
-use crate::skiff::args::{DATA_DIR, DownArgs, UninstallArgs};
+use crate::skiff::args::{Cli, DATA_DIR, DownArgs, UninstallArgs};
 use crate::skiff::preflight;
 
 /// Removes the services and the installed files. If the removal is interrupted, it can be repeated.
@@ -38,8 +39,15 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let mut has_removed = false;
     let mut handed_over = Vec::new();
     let mut kept_dirs = Vec::new();
-    for service in Service::ALL.into_iter().filter(|service| service.settings_path().exists()) {
+    let services =
+        Vec::from_iter(Service::ALL.into_iter().filter(|service| service.settings_path().exists()));
+    if !services.is_empty() {
         preflight::require_root("skiff uninstall")?;
+        // The user has installed a service since the last uninstallation. If that service has
+        // another data directory, a purge must not also erase the cluster that the user has kept.
+        kept::forget_all()?;
+    }
+    for service in services {
         let has_unit =
             |dir: &Path| dir.join("lib/systemd/system").join(service.unit_name()).exists();
         let service_prefix = systemd::binary_prefix_of(service).await;
@@ -64,9 +72,7 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
             has_removed = true;
         }
     }
-    // A remaining service may use the data that an earlier uninstallation has kept.
-    let has_service = Service::ALL.iter().any(|service| service.settings_path().exists());
-    if args.purge && !has_service {
+    if args.purge {
         // Read all records first, because a purge removes every record of its directory.
         let records = Vec::from_iter(kept::records().iter().map(|path| ServiceData::read(path)));
         for data in records {
@@ -104,6 +110,7 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
         println!("skiff: nothing to remove");
     }
     // The default directory may also have the cluster of a Skiff that ran in a terminal.
+    let has_service = Service::ALL.iter().any(|service| service.settings_path().exists());
     let has_other_data =
         !has_service && kept_dirs.is_empty() && preflight::is_data_dir(Path::new(DATA_DIR));
     if has_other_data {
@@ -142,10 +149,7 @@ async fn remove_service(service: Service, args: &UninstallArgs) -> anyhow::Resul
     let path = service.settings_path();
     let data = ServiceData::read(&path)?;
     let data_dir = Path::new(&data.data_dir);
-    let mut start_command = format!("install {}", service.command());
-    if let Some(urls) = InstalledService(service).flag_value("server") {
-        start_command.push_str(&format!(" --server {}", skiff_advice::quote(urls)));
-    }
+    let start_command = install_command(service, &read_settings(service)?.unwrap_or_default());
 
     if args.purge {
         purge(&data).await?;
@@ -172,6 +176,33 @@ async fn remove_service(service: Service, args: &UninstallArgs) -> anyhow::Resul
     Ok(is_kept.then_some(KeptDir { data_dir: data.data_dir, start_command }))
 }
 
+/// Returns the arguments of `skiff` that install `service` again with the settings `text`, without
+/// `--data-dir`. The flags for joining are left out, because the machine has its own credentials.
+///
+/// With fewer flags, the cluster could lose its etcd or its backups, or listen on more addresses.
+fn install_command(service: Service, text: &str) -> String {
+    let skiff = Cli::command();
+    let subcommand = skiff.find_subcommand(service.command());
+    let mut flags = Vec::new();
+    for flag in subcommand.into_iter().flat_map(clap::Command::get_arguments) {
+        let Some(name) = flag.get_long() else { continue };
+        let Some(variable) = flag.get_env() else { continue };
+        let Some(value) = settings::variable_value(text, &variable.to_string_lossy()) else {
+            continue;
+        };
+        let is_for_joining =
+            InstalledService::REMOVE_JOIN_FLAGS.iter().any(|(join_flag, _)| *join_flag == name);
+        if name != "data-dir" && !is_for_joining {
+            flags.push((name.to_owned(), value));
+        }
+    }
+
+    let mut words = vec!["install".to_owned(), service.command().to_owned()];
+    let arguments = flags_to_arguments(service.command(), &flags);
+    words.extend(arguments.iter().map(skiff_advice::quote));
+    words.join(" ")
+}
+
 /// Erases a data directory, as `skiff down --purge` does.
 async fn purge(data: &ServiceData) -> anyhow::Result<()> {
     let data_dir = Path::new(&data.data_dir);
@@ -188,5 +219,16 @@ fn down_args(data: &ServiceData, purge: bool) -> DownArgs {
         data_dir: data.data_dir.clone().into(),
         docker_socket: data.docker_socket.clone().into(),
         purge,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_has_the_settings_but_no_token() {
+        let text = "SKIFF_DATA_DIR=/d\nSKIFF_TOKEN=secret\nSKIFF_BACKUP_DIR=\"/my disk\"\n";
+        assert_eq!(install_command(Service::Up, text), "install up '--backup-dir=/my disk'");
     }
 }
