@@ -14,6 +14,7 @@ use crate::config::Config;
 use crate::namespace_lock::{NamespaceLock, NamespaceLockError};
 use crate::runtime::docker::Docker;
 use crate::runtime::{Container, Runtime, RuntimeError, labels, sandbox_image};
+use crate::volume::rescue::Rescuer;
 use crate::{instance, name, shutdown, volume};
 
 /// The numbers of containers, directories and images that a teardown removed.
@@ -108,6 +109,7 @@ pub async fn teardown_with(
         instances = instance::all_ids(data_dir, &runtime).await?;
         let mut container_ids: Vec<String> = Vec::new();
         for id in &instances {
+            Box::pin(save_stranded_files(&runtime, &config, id)).await?;
             container_ids
                 .extend(runtime.ids(&[(labels::INSTANCE.to_owned(), id.clone())].into()).await?);
         }
@@ -197,6 +199,27 @@ pub async fn teardown_with(
         failures.push(format!("cannot release the node's name: {error}"));
     }
     if failures.is_empty() { Ok(removed) } else { Err(failures) }
+}
+
+/// Saves the files that the user expects on the pods' volumes, but that Docker would delete with
+/// the containers of `instance`.
+async fn save_stranded_files(
+    runtime: &Docker,
+    config: &Config,
+    instance: &str,
+) -> Result<(), RuntimeError> {
+    for uid in config.pods_with_files() {
+        let Some(rescuer) = Rescuer::new(runtime, config.pod_dir(&uid), None) else { continue };
+        let selector = BTreeMap::from([
+            (labels::INSTANCE.to_owned(), instance.to_owned()),
+            (labels::POD_UID.to_owned(), uid),
+        ]);
+        let containers = runtime.list(&selector).await?;
+        for container in &containers {
+            rescuer.save_files(container, &containers).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Removes the containers `ids`. Pods with CSI volumes are removed first, because unmounting their

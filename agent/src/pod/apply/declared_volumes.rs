@@ -25,6 +25,7 @@ use crate::volume::declared::{
     ClaimDirectory, ContainerMountTable, CopySource, is_persistent_storage,
     normalize_container_path, storage_mount_at, volume_name_at,
 };
+use crate::volume::rescue::save_mounts;
 
 /// The reason of a warning Event about a directory that the image declares as `VOLUME`. The Event
 /// says that the directory's files are not stored on the pod's persistent volume, and can be lost.
@@ -274,9 +275,15 @@ impl NewContainer<'_> {
 /// Checks a pod that was already running when the agent started. A container may store files in a
 /// temporary Docker volume, although their path is inside one of the pod's persistent volumes. If
 /// so, records a warning Event. The containers keep running.
+///
+/// Also saves the pod's mounts, so that `skiff down` can rescue such files.
 pub(super) async fn check_volumes_of_adopted_pod(ctx: &Context, pod: &Pod) {
     if !has_storage_volume(pod) {
         return;
+    }
+    // A failure is only logged, because the agent must adopt a pod even if the disk is full.
+    if let Err(error) = save_mounts(pod, &ctx.config.pod_dir(uid(pod))).await {
+        tracing::warn!(%error, "cannot save the pod's mounts, so `skiff down` rescues no files");
     }
     for container in &containers_of(ctx, pod).await.unwrap_or_default() {
         if container.is_running() {

@@ -33,7 +33,6 @@ use crate::error::ignore_error_kind;
 use crate::events::Severity;
 use crate::runtime::{Container, LogOptions, Output, Runtime, RuntimeError};
 use crate::volume;
-use crate::volume::rescue::Destination;
 
 /// The maximum size of a termination message that a container writes to its file.
 const MAX_MESSAGE_BYTES: usize = 4096;
@@ -115,7 +114,7 @@ pub async fn discard(
     name: &str,
     attempt: &Attempt,
 ) -> Result<(), RuntimeError> {
-    Box::pin(save_files_of_container(ctx, pod, &attempt.container, Destination::Beside)).await?;
+    Box::pin(save_files_of_container(ctx, pod, &attempt.container)).await?;
     ctx.runtime.remove(attempt.id()).await?;
 
     let message_path = termination_message_path(ctx, pod, name, attempt.number);

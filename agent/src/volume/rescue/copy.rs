@@ -1,8 +1,4 @@
 //! Copies the files of an anonymous Docker volume to the claim that the volume hides.
-//!
-//! Releases before 0.1.5 keep an image's `VOLUME` in an anonymous volume, even if its path is below
-//! the mount point of a claim. Docker deletes that volume with its container, although the user
-//! expects the files on the claim. A rescue never overwrites a file, and is safe to repeat.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -10,10 +6,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::VolumeMount;
 
-use super::declared::normalize_container_path;
-use super::first_copy::{self, CopySource};
-use super::marks::prepared_volume_marker_path;
-use super::mounts::run_with_hang_timeout;
+use crate::volume::declared::normalize_container_path;
+use crate::volume::first_copy::{self, CopySource};
+use crate::volume::hanging::check_mount_responds;
+use crate::volume::marks::prepared_volume_marker_path;
+use crate::volume::mounts::{RESPONSE_TIMEOUT, run_with_hang_timeout};
 
 /// With these errors, the claim can never take the files, so another attempt is useless.
 const PERMANENT_ERRORS: [ErrorKind; 3] =
@@ -21,7 +18,7 @@ const PERMANENT_ERRORS: [ErrorKind; 3] =
 
 /// The directory on the claim that gets the rescued files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Destination {
+pub(super) enum Destination {
     /// The directory that the anonymous volume hides, where the next pod finds the files. If that
     /// directory already has data, the files go beside it.
     HiddenDirectory,
@@ -30,17 +27,17 @@ pub(crate) enum Destination {
 }
 
 /// An anonymous volume of a container that no longer runs.
-pub(crate) struct AnonymousVolume<'a> {
-    pub(crate) container_id: &'a str,
+pub(super) struct AnonymousVolume<'a> {
+    pub(super) container_id: &'a str,
     /// The volume's path in the container.
-    pub(crate) path: &'a Path,
+    pub(super) path: &'a Path,
     /// The volume's directory on the host.
-    pub(crate) host_dir: &'a Path,
+    pub(super) host_dir: &'a Path,
 }
 
 /// Copies the files of `volume` to the claim that its container mounts with `claim_mount`. Returns
 /// the directory of the copy, relative to the claim's root. Returns `None` if nothing was copied.
-pub(crate) async fn copy_to_claim(
+pub(super) async fn copy_to_claim(
     volume: AnonymousVolume<'_>,
     pod_dir: &Path,
     claim_mount: &VolumeMount,
@@ -61,10 +58,7 @@ pub(crate) async fn copy_to_claim(
     let source = CopySource { dir: volume.host_dir.to_owned(), image_id: None };
     let rescue = Rescue { root, hidden, beside, source };
 
-    // Copy without a timeout, because the files may have any size.
-    let lock_path = rescue.root.join(&rescue.hidden);
-    let copy = move |_: &Path| rescue.copy(destination);
-    match run_with_hang_timeout(&lock_path, Duration::MAX, copy).await {
+    match rescue.run(destination).await {
         Err(error) if PERMANENT_ERRORS.contains(&error.kind()) => {
             tracing::warn!(%error, path = ?volume.path, "cannot copy an image's VOLUME to its claim");
             Ok(None)
@@ -82,12 +76,26 @@ struct Rescue {
 }
 
 impl Rescue {
+    async fn run(self, destination: Destination) -> io::Result<Option<PathBuf>> {
+        // Do not touch the claim if there are no files. The user can then end the wait for a broken
+        // claim by moving the files away.
+        let is_empty = |dir: &Path| Ok(dir.read_dir()?.next().is_none());
+        if run_with_hang_timeout(&self.source.dir, RESPONSE_TIMEOUT, is_empty).await? {
+            return Ok(None);
+        }
+
+        // The copy has no timeout, because the files may have any size. So it would wait forever
+        // for a file server that is down.
+        check_mount_responds(&self.root).await?;
+        let lock_path = self.root.join(&self.hidden);
+        run_with_hang_timeout(&lock_path, Duration::MAX, move |_| self.copy(destination)).await
+    }
+
     fn copy(self, destination: Destination) -> io::Result<Option<PathBuf>> {
         // If a symbolic link leads the `VOLUME` elsewhere, its files do not belong on the claim.
         let mut steps = self.hidden.ancestors().filter(|step| !step.as_os_str().is_empty());
         let has_link = steps.any(|step| self.root.join(step).is_symlink());
-        let is_empty = self.source.dir.read_dir()?.next().is_none();
-        if has_link || is_empty || self.is_in_hidden_directory() {
+        if has_link || self.is_in_hidden_directory() {
             return Ok(None);
         }
         if !first_copy::needs_files_from_image(&self.root, &self.beside, true)? {
