@@ -57,8 +57,8 @@ pub(super) fn mark_volumes_as_temporary(pod_dir: &Path) -> std::io::Result<()> {
 }
 
 /// Marks the volumes as temporary if the pod has an entry in the kubelet's directory. The releases
-/// that create this entry also remove the volumes of finished pods. Their pods lack the mark if they
-/// finish during the upgrade.
+/// that create this entry also remove the volumes of finished pods. Their pods lack the mark if
+/// they finish during the upgrade.
 pub(super) fn mark_volumes_if_pod_has_kubelet_dir(pod_dir: &Path) {
     if record::kubelet_pod_dir(pod_dir).exists()
         && let Err(error) = mark_volumes_as_temporary(pod_dir)
