@@ -75,8 +75,10 @@ impl ScheduledBackupArgs {
             (None, Some(_)) => Schedule::parse(TWICE_A_DAY)?,
             (None, None) => Schedule::parse(NIGHTLY)?,
         };
+        let dir = self.backup_dir.clone().unwrap_or_else(|| data_dir.join(BACKUPS_DIR));
         let settings = Settings {
-            dir: self.backup_dir.clone().unwrap_or_else(|| data_dir.join(BACKUPS_DIR)),
+            // The master reports the paths of its backups to commands that run in other directories.
+            dir: std::path::absolute(dir)?,
             schedule,
             keep: self.backup_keep.unwrap_or(DEFAULT_OBJECT_BACKUPS),
             first_after: None,
@@ -148,6 +150,17 @@ mod tests {
             assert_eq!(plan.settings.schedule, Schedule::parse(schedule).unwrap(), "{flags}");
             assert_eq!(plan.volume_backups, volume_backups, "{flags}");
             assert_eq!(plan.is_requested, !flags.is_empty(), "{flags}");
+        }
+    }
+
+    #[test]
+    fn a_relative_directory_becomes_absolute() {
+        let current_dir = std::env::current_dir().unwrap();
+        for (backup_dir, expected) in [(None, "data/backups"), (Some("usb"), "usb")] {
+            let backup_dir = backup_dir.map(PathBuf::from);
+            let flags = ScheduledBackupArgs { backup_dir, ..ScheduledBackupArgs::default() };
+            let plan = flags.plan(Path::new("data"), false).unwrap().unwrap();
+            assert_eq!(plan.settings.dir, current_dir.join(expected));
         }
     }
 
