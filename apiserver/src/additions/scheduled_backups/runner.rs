@@ -93,15 +93,10 @@ impl BackupRunner<'_> {
         loop {
             let timer = WallTimer::start();
             let now = skiff_clock::now();
-            // If the last attempt is in the future, the clock has been set back. The backup is then
-            // made at once.
-            if let Some(last) = last_attempt.or(self.first_after).filter(|last| *last <= now) {
-                let retry = retry_pause.map(|pause| skiff_clock::later(last, pause));
-                let due = next(&self.schedule, last).into_iter().chain(retry).min();
-                if due.is_none_or(|due| due > now) {
-                    timer.wait_until(due.unwrap_or(Timestamp::MAX)).await;
-                    continue;
-                }
+            let due = plan_start(&self.schedule, self.first_after, last_attempt, retry_pause, now);
+            if due > now {
+                timer.wait_until(due).await;
+                continue;
             }
             let mut work = std::pin::pin!(async {
                 let attempt = self.write_backup(&series, now).await;
@@ -326,6 +321,22 @@ async fn list_newest_first(series: &BackupSeries) -> Vec<(Timestamp, PathBuf)> {
     files.unwrap_or_default().into_iter().rev().collect()
 }
 
+/// Returns the time at which the next backup is due. Before the first attempt, the schedule counts
+/// from `first_after`.
+fn plan_start(
+    schedule: &Schedule,
+    first_after: Option<Timestamp>,
+    last_attempt: Option<Timestamp>,
+    retry_pause: Option<Duration>,
+    now: Timestamp,
+) -> Timestamp {
+    // If the last attempt is in the future, the clock has been set back. The backup is then made at
+    // once.
+    let Some(last) = last_attempt.or(first_after).filter(|last| *last <= now) else { return now };
+    let retry = retry_pause.map(|pause| skiff_clock::later(last, pause));
+    next(schedule, last).into_iter().chain(retry).min().unwrap_or(Timestamp::MAX)
+}
+
 /// The pause after which a backup is repeated, or `None` to wait for the next scheduled time.
 /// `previous` is the pause that preceded this attempt.
 fn plan_retry(
@@ -345,6 +356,27 @@ fn plan_retry(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_cluster_waits_for_its_first_night_and_makes_up_for_a_missed_night() {
+        let nightly = Schedule::parse("0 3 * * *").unwrap();
+        let at = |day: i8, hour: i8| {
+            let time = jiff::civil::date(2027, 1, day).at(hour, 0, 0, 0);
+            TimeZone::system().to_timestamp(time).unwrap()
+        };
+        let created = Some(at(10, 12));
+        for (case, first_after, last_attempt, now, expected) in [
+            ("a new cluster", created, None, at(10, 12), at(11, 3)),
+            ("a restart on the first day", created, None, at(10, 20), at(11, 3)),
+            ("off during the first night", created, None, at(11, 9), at(11, 3)),
+            ("after the first backup", created, Some(at(11, 9)), at(11, 9), at(12, 3)),
+            ("the user has given a flag", None, None, at(10, 12), at(10, 12)),
+            ("the clock was set back", created, Some(at(20, 3)), at(11, 9), at(11, 9)),
+        ] {
+            let due = plan_start(&nightly, first_after, last_attempt, None, now);
+            assert_eq!(due, expected, "{case}");
+        }
+    }
 
     #[test]
     fn a_failed_backup_is_not_repeated_all_day() {
