@@ -97,6 +97,10 @@ pub struct SavedVolume {
     pub time: Timestamp,
     /// Whether the backup is on another disk than the volume.
     pub is_on_other_disk: bool,
+    /// The time of the newest backup that has saved the volume, if the volume had no files then
+    /// and this copy is therefore an older copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub empty_at: Option<Timestamp>,
 }
 
 /// Each master reports on its slow disk writes and its scheduled backups. This type creates the

@@ -15,7 +15,7 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use skiff_advice::LAB_DIR;
 use skiff_api::volume::{BACKUP, home, is_excluded_from_backups};
-use skiff_apiserver::master_reports::Report;
+use skiff_apiserver::master_reports::{Report, SavedVolume};
 use skiff_backup::volumes;
 use skiff_client::Api;
 
@@ -107,15 +107,19 @@ pub(super) fn find_copies(volumes: &[ClaimedVolume], masters: &[Report]) -> Vec<
     if masters.is_empty() {
         return Vec::new();
     }
-    let last_backup = find_last_backup(masters);
+    let series = Vec::from_iter(masters.iter().filter_map(|master| master.volume_backups.as_ref()));
+    let all_saved = series.iter().flat_map(|backups| backups.volumes.values());
+    let last_backup = all_saved.map(time_of_last_save).max();
     let mut claims = Vec::new();
     for volume in volumes {
-        let copies = Vec::from_iter(masters.iter().filter_map(|master| copy_on(master, volume)));
-        let is_missing_from_last_backup = last_backup.is_some_and(|(time, file)| {
+        let saved = series.iter().filter_map(|backups| backups.volumes.get(&volume.name));
+        let last_save = saved.map(time_of_last_save).max();
+        let is_missing_from_last_backup = last_backup.is_some_and(|time| {
             let existed = volume.created.is_none_or(|created| created < time);
-            existed && copies.iter().all(|copy| copy.file != file)
+            existed && last_save != Some(time)
         });
-        let copy = copies.into_iter().max_by_key(|copy| (copy.is_on_other_disk, copy.time));
+        let copies = masters.iter().filter_map(|master| copy_on(master, volume));
+        let copy = copies.max_by_key(|copy| (copy.is_on_other_disk, copy.time));
         let protection = volume.exemption.unwrap_or(match &copy {
             Some(copy) if copy.is_on_other_disk => Protection::OtherDisk,
             Some(_) => Protection::OwnDisk,
@@ -142,11 +146,9 @@ fn copy_on(master: &Report, volume: &ClaimedVolume) -> Option<VolumeCopy> {
     })
 }
 
-/// Returns the time and the file of the newest backup that has saved a volume.
-fn find_last_backup(masters: &[Report]) -> Option<(Timestamp, &str)> {
-    let reports = masters.iter().filter_map(|master| master.volume_backups.as_ref());
-    let copies = reports.flat_map(|backups| backups.volumes.values());
-    copies.map(|saved| (saved.time, saved.file.as_str())).max()
+/// Returns the time of the newest backup that has saved a volume, even if the volume was empty.
+fn time_of_last_save(saved: &SavedVolume) -> Timestamp {
+    saved.empty_at.unwrap_or(saved.time)
 }
 
 /// Formats one line for each group of claims that are equally well protected, and one line for the
@@ -295,6 +297,15 @@ mod tests {
             assert!(text.contains(part), "{part}:\n{text}");
         }
         assert!(find_copies(&volumes, &[]).is_empty(), "without reports, nothing is known");
+    }
+
+    #[test]
+    fn a_volume_that_was_saved_without_files_is_not_left_out() {
+        let mut master = report("a", &[("db", 5, false), ("inbox", 2, false)]);
+        let saved = &mut master.volume_backups.as_mut().unwrap().volumes;
+        saved.get_mut("inbox").unwrap().empty_at = Some(day(5));
+        let claims = find_copies(&[volume("db", 1), volume("inbox", 1)], &[master]);
+        assert!(claims.iter().all(|claim| !claim.left_out));
     }
 
     #[test]

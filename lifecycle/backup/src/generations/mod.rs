@@ -113,16 +113,18 @@ impl Generations {
             // older generations are verified again.
             let needs_check = |file: &Path| verified.as_ref().is_some_and(|newest| newest != file);
             let paths: Vec<PathBuf> = files.iter().map(|(_, file)| file.clone()).collect();
-            let Copies { newest, spare } = Copies::find(&paths, needs_check);
+            let Copies { newest, emptied, spare } = Copies::find(&paths, needs_check);
+            let time_of =
+                |path: &PathBuf| files.iter().find(|(_, file)| file == path).map(|(time, _)| *time);
             let mut volumes = BTreeMap::new();
             for (name, member) in newest {
-                let Some((time, file)) = files.iter().find(|(_, file)| *file == member.path) else {
-                    continue;
-                };
+                let file = &member.path;
+                let Some(time) = time_of(file) else { continue };
                 let volume = existing.iter().find(|volume| volume.name_any() == name);
                 let copy = SavedVolume {
                     file: file.display().to_string(),
-                    time: *time,
+                    time,
+                    empty_at: emptied.get(&name).and_then(time_of),
                     is_on_other_disk: volume
                         .is_some_and(|volume| is_on_other_disk(file, volume, &nodes)),
                 };

@@ -18,7 +18,10 @@ use crate::volumes::home_among;
 pub(super) struct Copies {
     /// The newest good copy of each volume, by the name of the PersistentVolume.
     pub(super) newest: BTreeMap<String, TarMember>,
-    /// The generations that contain none of these copies.
+    /// The volumes that have had no files since their copy in `newest`, each with the newest
+    /// generation that has saved the empty volume.
+    pub(super) emptied: BTreeMap<String, PathBuf>,
+    /// The generations that contain none of the copies in `newest`.
     pub(super) spare: Vec<PathBuf>,
 }
 
@@ -57,9 +60,14 @@ impl Copies {
             }
         }
         let mut newest: BTreeMap<String, TarMember> = empty;
-        newest.extend(with_files);
+        let mut emptied = BTreeMap::new();
+        for (volume, member) in with_files {
+            if let Some(empty_member) = newest.insert(volume.clone(), member) {
+                emptied.insert(volume, empty_member.path);
+            }
+        }
         spare.retain(|file| newest.values().all(|member| member.path != *file));
-        Self { newest, spare }
+        Self { newest, emptied, spare }
     }
 }
 
@@ -97,6 +105,7 @@ mod tests {
         assert_eq!(copies.newest["db"].path, files[0]);
         assert_eq!(copies.newest["new"].path, files[0]);
         assert_eq!(copies.newest["inbox"].path, files[2]);
+        assert_eq!(copies.emptied, BTreeMap::from([("inbox".to_owned(), files[0].clone())]));
         assert_eq!(copies.spare, files[1..2]);
     }
 
