@@ -2,12 +2,14 @@
 //!
 //! This needs no key, because a backup does not encrypt the API objects of claims and volumes.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 
-use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
-use skiff_api::volume::home;
+use skiff_api::pod::{is_terminal, mounts_writable, spec};
+use skiff_api::volume::{home, is_excluded_from_backups};
 use skiff_apiserver::object_keys;
 
 use crate::archive::{Archive, proc_fd_path};
@@ -20,6 +22,8 @@ pub struct Catalog {
     pub(crate) namespaces: Vec<Namespace>,
     pub(crate) claims: Vec<PersistentVolumeClaim>,
     pub(crate) volumes: Vec<PersistentVolume>,
+    /// For each pod that writes to claims, these claims as `NAMESPACE/CLAIM`.
+    claims_of_pods: Vec<BTreeSet<String>>,
     /// Keeps masters and nodes from deleting the backup while a restore reads it.
     _protection: Option<File>,
 }
@@ -48,6 +52,7 @@ impl Catalog {
         let mut namespaces = Vec::new();
         let mut claims = Vec::new();
         let mut volumes = Vec::new();
+        let mut claims_of_pods = Vec::new();
         skiff_store::plain_entries(&proc_fd_path(&objects), &mut |key, value| {
             match object_keys::split(key) {
                 Some(("", "namespaces", ..)) => namespaces.extend(decode_stored_object(value)),
@@ -55,10 +60,19 @@ impl Catalog {
                     claims.extend(decode_stored_object(value))
                 }
                 Some(("", "persistentvolumes", ..)) => volumes.extend(decode_stored_object(value)),
+                Some(("", "pods", ..)) => claims_of_pods.extend(list_written_claims(value)),
                 _ => {}
             }
         })?;
-        Ok(Self { archive, objects, namespaces, claims, volumes, _protection: protection })
+        Ok(Self {
+            archive,
+            objects,
+            namespaces,
+            claims,
+            volumes,
+            claims_of_pods,
+            _protection: protection,
+        })
     }
 
     /// Returns one row for each claim, followed by one row for each volume that has no claim.
@@ -86,6 +100,26 @@ impl Catalog {
         self.namespaces.iter().find(|namespace| namespace.name_any() == "kube-system")?.uid()
     }
 
+    /// Lists the claims whose files must come from the same backup as the files of `volume`,
+    /// because one pod writes to both. Leaves out the claims that backups do not save.
+    pub(crate) fn claims_of_same_pods(&self, volume: &str) -> Vec<&PersistentVolumeClaim> {
+        let claim = self.claims.iter().find(|claim| volume_name_of_claim(claim) == Some(volume));
+        let Some(name) = claim.map(namespaced_claim_name) else { return Vec::new() };
+        let pods = self.claims_of_pods.iter().filter(|claims| claims.contains(&name));
+        let names: BTreeSet<String> = pods.flatten().cloned().collect();
+        let claims = self.claims.iter();
+        let related = claims.filter(|claim| names.contains(&namespaced_claim_name(claim)));
+        related.filter(|claim| self.needs_backup(claim)).collect()
+    }
+
+    fn needs_backup(&self, claim: &PersistentVolumeClaim) -> bool {
+        let volume = volume_name_of_claim(claim).and_then(|name| self.volume_named(name));
+        let Some(volume) = volume else { return false };
+        home(volume).is_some()
+            && !is_excluded_from_backups(&volume.metadata)
+            && !is_excluded_from_backups(&claim.metadata)
+    }
+
     pub(crate) fn volume_named(&self, name: &str) -> Option<&PersistentVolume> {
         self.volumes.iter().find(|volume| volume.metadata.name.as_deref() == Some(name))
     }
@@ -98,6 +132,24 @@ pub(crate) fn namespaced_claim_name(claim: &PersistentVolumeClaim) -> String {
 
 pub(crate) fn volume_name_of_claim(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())
+}
+
+/// Lists the claims that a stored pod writes to, each as `NAMESPACE/CLAIM`.
+fn list_written_claims(stored_pod: &[u8]) -> Option<BTreeSet<String>> {
+    // Most pods have no claim, and searching the text is much faster than decoding it.
+    if !String::from_utf8_lossy(stored_pod).contains("persistentVolumeClaim") {
+        return None;
+    }
+    let pod = decode_stored_object::<Pod>(stored_pod).filter(|pod| !is_terminal(pod))?;
+    let namespace = pod.namespace()?;
+    let mut claims = BTreeSet::new();
+    for volume in spec(&pod).volumes.iter().flatten() {
+        let Some(source) = &volume.persistent_volume_claim else { continue };
+        if source.read_only != Some(true) && mounts_writable(&pod, &volume.name) {
+            claims.insert(format!("{namespace}/{}", source.claim_name));
+        }
+    }
+    Some(claims)
 }
 
 fn decode_stored_object<K: serde::de::DeserializeOwned>(stored: &[u8]) -> Option<K> {

@@ -16,6 +16,7 @@ mod catalog;
 mod backup;
 mod generations;
 mod prune;
+mod retention;
 mod selection;
 mod trim;
 mod writer;

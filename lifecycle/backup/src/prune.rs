@@ -3,6 +3,7 @@
 //! A volume can be missing from the recent generations for a long time: it may be empty, too large,
 //! excluded, or on a node that is switched off. Its last copy is then in an older generation. That
 //! generation is [trimmed](crate::trim), so that it does not also keep all the other volumes.
+//! The module `retention` adds the few volumes that stay although they have newer copies.
 
 use std::collections::{BTreeSet, HashSet};
 use std::io;
@@ -17,6 +18,7 @@ use tracing::{info, warn};
 
 use crate::archive::{Archive, proc_fd_path};
 use crate::catalog::Catalog;
+use crate::retention::{LARGER_COPY_LIFETIME, NewerCopies};
 use crate::trim::trim_backup;
 use crate::volumes;
 
@@ -55,6 +57,22 @@ impl OldBackupPruner<'_> {
         whole: usize,
         period: Duration,
     ) -> Vec<String> {
+        self.prune(files, whole, period, LARGER_COPY_LIFETIME)
+    }
+
+    /// Frees as much disk space as possible. Unlike [`Self::prune_to_fewer_backups`], this also
+    /// gives up the copies from before a volume has shrunk.
+    pub(crate) fn prune_to_last_copies(&self, files: &mut Vec<PathBuf>, period: Duration) {
+        self.prune(files, 1, period, Duration::ZERO);
+    }
+
+    fn prune(
+        &self,
+        files: &mut Vec<PathBuf>,
+        whole: usize,
+        period: Duration,
+        larger_copy_lifetime: Duration,
+    ) -> Vec<String> {
         if files.len() <= whole {
             return Vec::new();
         }
@@ -64,6 +82,7 @@ impl OldBackupPruner<'_> {
         // backups so far.
         let mut unsaved = self.existing.clone();
         let mut restores = ClusterRestoreDetector::new(self.verified.is_some());
+        let mut newer_copies = NewerCopies::default();
         let mut notes = Vec::new();
         for (position, mut path) in std::mem::take(files).into_iter().enumerate() {
             // Ask before opening the catalog, because an open catalog counts as a restore.
@@ -102,14 +121,30 @@ impl OldBackupPruner<'_> {
                         continue;
                     }
                 };
+
+            let mut kept = last_copies.clone();
+            let mut larger_copies = BTreeSet::new();
+            if let Some(catalog) = &catalog {
+                if age(&path) < larger_copy_lifetime {
+                    larger_copies = newer_copies.find_larger_copies(catalog);
+                }
+                kept.extend(newer_copies.find_related_copies(
+                    catalog,
+                    &last_copies,
+                    &larger_copies,
+                ));
+                kept.extend(larger_copies.iter().cloned());
+                newer_copies.record(catalog, (!stays_whole).then_some(&kept));
+            }
+
             if stays_whole {
                 files.push(path);
-            } else if last_copies.is_empty() && !records_dropped_volumes {
+            } else if kept.is_empty() && !records_dropped_volumes {
                 if let Err(error) = std::fs::remove_file(&path) {
                     warn!(%error, file = %path.display(), "cannot delete an old backup");
                 }
             } else {
-                if let Err(error) = trim_backup(&mut path, &last_copies, self.thresholds) {
+                if let Err(error) = trim_backup(&mut path, &kept, self.thresholds) {
                     warn!(
                         %error,
                         file = %path.display(),
@@ -117,7 +152,8 @@ impl OldBackupPruner<'_> {
                          longer needed"
                     );
                 }
-                let note = explain_kept_backup(&path, catalog.as_ref(), &last_copies);
+                let note =
+                    explain_kept_backup(&path, catalog.as_ref(), &last_copies, &larger_copies);
                 info!("an old backup is kept: {note}");
                 notes.push(note);
                 files.push(path);
@@ -217,14 +253,21 @@ fn explain_kept_backup(
     path: &Path,
     catalog: Option<&Catalog>,
     last_copies: &BTreeSet<String>,
+    larger_copies: &BTreeSet<String>,
 ) -> String {
     let file = path.display();
-    if last_copies.is_empty() {
-        return format!("{file} records the volumes that a restore has dropped");
+    let name = |volume: &String| volume_name_for_restore_command(volume, catalog);
+    let last = Vec::from_iter(last_copies.iter().map(name)).join(", ");
+    let larger = Vec::from_iter(larger_copies.difference(last_copies).map(name)).join(", ");
+    match (last.is_empty(), larger.is_empty()) {
+        (true, true) => format!("{file} records the volumes that a restore has dropped"),
+        (false, true) => format!("{file} has the last copy of {last}"),
+        (true, false) => format!("{file} has a much larger copy of {larger} than newer backups"),
+        (false, false) => format!(
+            "{file} has the last copy of {last}, and a much larger copy of {larger} than newer \
+             backups"
+        ),
     }
-    let claims: Vec<String> =
-        last_copies.iter().map(|volume| volume_name_for_restore_command(volume, catalog)).collect();
-    format!("{file} has the last copy of {}", claims.join(", "))
 }
 
 #[cfg(test)]
@@ -282,6 +325,46 @@ mod tests {
         pruner.prune_to_fewer_backups(&mut files, 1, Duration::ZERO);
         assert!(!dir.path().join("tuesday.incomplete").exists());
         assert!(dir.path().join("monday.incomplete").exists());
+    }
+
+    #[tokio::test]
+    async fn a_database_that_starts_afresh_does_not_displace_its_old_files_at_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = Vec::new();
+        let mut notes = Vec::new();
+        let days = [("monday", 3 << 20), ("tuesday", 3 << 20), ("wednesday", 10), ("thursday", 10)];
+        for (day, bytes) in days {
+            let generation = TestBackup::default().with_volume("db", bytes).with_volume("mail", 10);
+            generation.write(&dir.path().join(day)).await;
+            files.insert(0, dir.path().join(day));
+            notes = prune_after_new_backup(&mut files, 1, &["db", "mail"]);
+        }
+        assert_eq!(files, ["thursday", "tuesday.incomplete"].map(|name| dir.path().join(name)));
+        assert_eq!(volume_names(&files[1]), ["db"]);
+        assert!(notes[0].contains("a much larger copy of pv/db"), "{notes:?}");
+
+        let long_ago = SystemTime::now() - LARGER_COPY_LIFETIME * 2;
+        std::fs::File::open(&files[1]).unwrap().set_modified(long_ago).unwrap();
+        prune_after_new_backup(&mut files, 1, &["db", "mail"]);
+        assert_eq!(files, [dir.path().join("thursday")]);
+    }
+
+    #[tokio::test]
+    async fn the_last_copy_of_a_claim_keeps_the_other_claims_of_its_pod() {
+        let dir = tempfile::tempdir().unwrap();
+        let without_data = || {
+            let backup = TestBackup::default().with_pod(&["data", "wal"]);
+            backup.with_volume("wal", 10).with_volume("mail", 10)
+        };
+        let mut files = vec![dir.path().join("monday")];
+        without_data().with_volume("data", 10).write(&files[0]).await;
+        for day in ["tuesday.incomplete", "wednesday.incomplete"] {
+            files.insert(0, dir.path().join(day));
+            without_data().write(&files[0]).await;
+            prune_after_new_backup(&mut files, 1, &["data", "wal", "mail"]);
+            assert_eq!(files, [day, "monday.incomplete"].map(|name| dir.path().join(name)));
+            assert_eq!(volume_names(&files[1]), ["data", "wal"]);
+        }
     }
 
     #[tokio::test]

@@ -1,11 +1,12 @@
 //! Writes backups with volumes for the tests of this crate.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::Path;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use serde_json::json;
+use serde_json::{Value, json};
 use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
 use skiff_store::{Draft, Store, Txn};
 
@@ -15,6 +16,8 @@ use crate::archive::{Archive, OBJECTS_MEMBER, volume_member_name};
 #[derive(Default)]
 pub(crate) struct TestBackup {
     volumes: Vec<(String, Vec<u8>)>,
+    /// Further API objects, each with its key in the store.
+    objects: Vec<(String, Value)>,
 }
 
 impl TestBackup {
@@ -31,16 +34,37 @@ impl TestBackup {
         self
     }
 
+    /// Adds a pod in the namespace `shop` that writes to the `claims`. Each claim is bound to the
+    /// volume of the same name, whether or not the backup has the files of that volume.
+    pub(crate) fn with_pod(mut self, claims: &[&str]) -> Self {
+        let mut volumes = Vec::new();
+        let mut mounts = Vec::new();
+        for name in claims {
+            let metadata = json!({"namespace": "shop", "name": name});
+            let claim = json!({"metadata": metadata, "spec": {"volumeName": name}});
+            self.objects.push((format!("/core/persistentvolumeclaims/shop/{name}"), claim));
+            self.objects.push(build_volume_object(name));
+            volumes.push(json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+            mounts.push(json!({"name": name, "mountPath": format!("/{name}")}));
+        }
+        let pod = json!({
+            "metadata": {"namespace": "shop", "name": "db"},
+            "spec": {"containers": [{"name": "db", "volumeMounts": mounts}], "volumes": volumes},
+        });
+        self.objects.push(("/core/pods/shop/db".to_owned(), pod));
+        self
+    }
+
     /// Returns the bytes of a plain backup that contains one PersistentVolume object for each
-    /// volume.
+    /// volume, and the further objects.
     pub(crate) async fn plain_backup(&self) -> Vec<u8> {
         let store = Store::memory().await.unwrap();
-        for (name, _) in &self.volumes {
-            let annotations = json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: "node"});
-            let volume = json!({"metadata": {"name": name, "annotations": annotations}});
-            let bytes = volume.to_string().into();
+        let volumes = self.volumes.iter().map(|(name, _)| build_volume_object(name));
+        let objects: BTreeMap<String, Value> = volumes.chain(self.objects.clone()).collect();
+        for (key, object) in objects {
+            let bytes = object.to_string().into();
             let draft = Draft { bytes, revision_at: None, encrypted: false };
-            let key = format!("/core/persistentvolumes/{name}").as_str().into();
+            let key = key.as_str().into();
             store.commit(Txn::default().write(skiff_store::Write::Put(key, draft))).await.unwrap();
         }
         store.backup().await.unwrap().flat_map(Result::unwrap).collect()
@@ -63,6 +87,13 @@ impl TestBackup {
 /// Returns the names of the volumes that have an archive in the backup at `path`.
 pub(crate) fn volume_names(path: &Path) -> Vec<String> {
     Archive::open(path).unwrap().volumes.into_keys().collect()
+}
+
+/// Returns a PersistentVolume that Skiff stores, with its key in the store.
+fn build_volume_object(name: &str) -> (String, Value) {
+    let annotations = json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: "node"});
+    let volume = json!({"metadata": {"name": name, "annotations": annotations}});
+    (format!("/core/persistentvolumes/{name}"), volume)
 }
 
 fn build_tar(members: &[(String, Vec<u8>)]) -> Vec<u8> {

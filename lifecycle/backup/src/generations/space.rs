@@ -111,6 +111,9 @@ pub(super) fn make_room(
         }
         pruner.prune_to_fewer_backups(older, whole, period);
     }
+    if room.left()? < wanted {
+        pruner.prune_to_last_copies(older, period);
+    }
     let wanted_for_all = plan_bytes(&needs, u64::MAX).saturating_add(overhead);
     Ok((budget < wanted_for_all).then_some(budget))
 }
