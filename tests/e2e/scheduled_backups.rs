@@ -122,4 +122,11 @@ fn one_volume_does_not_stop_the_backups_of_the_others() {
     restore.arg(lab.path().join("master-1")).arg(kept_backup);
     run(restore, None).ok();
     assert_eq!(std::fs::read_to_string(inbox.dir.join("note")).unwrap(), "letter");
+
+    step("without a file, the restore finds the newest backup that has the claim");
+    std::fs::write(media.dir.join("note"), "mistake").unwrap();
+    let mut restore = skiff(&["restore", "--volume", "default/media", "--overwrite", "--data-dir"]);
+    restore.arg(lab.path());
+    run(restore, None).ok();
+    assert_eq!(std::fs::read_to_string(media.dir.join("note")).unwrap(), "film");
 }

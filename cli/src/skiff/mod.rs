@@ -44,8 +44,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 use args::master::MasterOptions;
 use args::{Cli, Command};
 use commands::{
-    agent, backup, check, down, install, key, kubeconfig, lab, learn, member, mesh, repair,
-    restore, restore_volume, server, status, token, up, user,
+    agent, backup, check, down, install, key, kubeconfig, lab, learn, member, mesh, newest_backup,
+    repair, restore, restore_volume, server, status, token, up, user,
 };
 use supervise::ExitOrRestart;
 
@@ -136,6 +136,9 @@ fn dispatch_subcommand(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
                 args.data_dir = cluster_dir::node_data_dir();
             }
             node::cluster_identity::move_node_to_other_cluster(args)
+        }
+        Some(("restore", matches)) if !matches.contains_id("file") => {
+            run_with_text_log("warn", newest_backup::restore_claim(matches))
         }
         Some(("restore", matches)) if restore_volume::has_volume_flag(matches) => {
             run_with_text_log("warn", restore_volume::run(parse_args(matches)?, matches))

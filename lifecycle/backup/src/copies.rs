@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use skiff_files::Access;
 
 use crate::archive::has_volumes;
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, namespaced_claim_name, volume_name_of_claim};
 
 /// The file in the data directory that lists the paths of manual backups as JSON, newest first.
 const RECORD_FILE: &str = "backup.paths";
@@ -48,6 +48,31 @@ pub fn list_manual_backups(data_dir: &Path) -> Vec<(Timestamp, PathBuf)> {
     backups.sort();
     backups.dedup();
     backups
+}
+
+/// The files of one volume in a backup.
+pub struct FoundCopy {
+    /// The name of the PersistentVolume in the backup.
+    pub volume: String,
+    /// The other claims of the volume's pods that the backup lacks, each as `NAMESPACE/CLAIM`.
+    pub lacking_claims: Vec<String>,
+}
+
+/// Looks for the files of `name`, which is `NAMESPACE/CLAIM` or `pv/NAME`, in the backup `file`.
+/// This does not verify the files.
+pub fn find_copy(file: &Path, name: &str) -> Option<FoundCopy> {
+    let catalog = Catalog::open(file).ok()?;
+    let volume = match catalog.rows().into_iter().find(|row| row.name == name) {
+        Some(row) => row.volume?,
+        None => name.strip_prefix("pv/")?.to_owned(),
+    };
+    catalog.archive.non_empty_archive_of(&volume)?;
+    let mut lacking = catalog.claims_of_same_pods(&volume);
+    lacking.retain(|claim| {
+        volume_name_of_claim(claim).is_some_and(|name| !catalog.archive.volumes.contains_key(name))
+    });
+    let lacking_claims = lacking.into_iter().map(namespaced_claim_name).collect();
+    Some(FoundCopy { volume, lacking_claims })
 }
 
 /// Returns whether the backup `file` has undamaged files of the PersistentVolume `volume`. This
@@ -95,6 +120,24 @@ mod tests {
             Vec::from_iter(list_manual_backups(&dir).into_iter().map(|(_, path)| path));
         listed.sort();
         assert_eq!(listed, [dir.join("first"), dir.join("first.20260101T000000Z")]);
+    }
+
+    #[tokio::test]
+    async fn a_copy_names_the_claims_of_its_pod_that_the_backup_lacks() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("backup");
+        let backup = TestBackup::default().with_pod(&["data", "wal", "spool"]);
+        let backup = backup.with_volume("wal", 10).with_raw_volume("spool", b"");
+        backup.with_volume("mail", 10).write(&file).await;
+        for name in ["shop/wal", "pv/wal"] {
+            let copy = find_copy(&file, name).unwrap();
+            assert_eq!(copy.volume, "wal");
+            assert_eq!(copy.lacking_claims, ["shop/data"]);
+        }
+        assert!(find_copy(&file, "pv/mail").unwrap().lacking_claims.is_empty());
+        for name in ["shop/data", "shop/spool", "shop/absent", "wal"] {
+            assert!(find_copy(&file, name).is_none(), "{name}");
+        }
     }
 
     #[tokio::test]

@@ -557,9 +557,10 @@ pub struct BackupArgs {
 #[command(args = super::commands::restore_volume::flags())]
 #[command(args = super::commands::restore::extra_flags())]
 pub struct RestoreArgs {
-    /// The backup file that `skiff backup` has written
+    /// The backup file [default with --volume: the newest good backup of that claim]
     ///
     /// You can also give a directory former/TIME, in which a repair has set an earlier state aside.
+    #[arg(required = false, required_unless_present = "volume")]
     pub file: PathBuf,
     /// Data directory of the master to restore
     ///
@@ -754,6 +755,20 @@ mod tests {
             let Command::Backup(args) = command else { panic!("{line}") };
             assert_eq!(args.file, PathBuf::from("file"), "{line}");
             assert_eq!((args.volumes, args.skip_volume.len()), (has_volumes, skipped), "{line}");
+        }
+    }
+
+    #[test]
+    fn only_the_restore_of_a_claim_needs_no_file() {
+        for (line, is_valid) in [
+            ("skiff restore --volume shop/data --overwrite", true),
+            ("skiff restore file --volume shop/data", true),
+            ("skiff restore --list", false),
+            ("skiff restore --replace", false),
+            ("skiff restore", false),
+        ] {
+            let matches = Cli::command().try_get_matches_from(line.split(' '));
+            assert_eq!(matches.is_ok(), is_valid, "{line}");
         }
     }
 

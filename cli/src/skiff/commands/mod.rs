@@ -12,6 +12,7 @@ pub(crate) mod lab;
 pub(crate) mod learn;
 pub(crate) mod member;
 pub(crate) mod mesh;
+pub(crate) mod newest_backup;
 pub(crate) mod repair;
 pub(crate) mod restore;
 pub(crate) mod restore_volume;

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::api::ListParams;
 use kube::{Client, ResourceExt};
 use serde::Serialize;
-use skiff_advice::LAB_DIR;
+use skiff_advice::{DATA_DIR, LAB_DIR};
 use skiff_api::volume::{BACKUP, home, is_excluded_from_backups};
 use skiff_apiserver::master_reports::{Report, SavedVolume};
 use skiff_backup::volumes;
@@ -179,6 +179,10 @@ pub(super) fn format_lines(
             text += &format!("          {advice}\n");
         }
     }
+    if claims.iter().any(|claim| claim.copy.is_some()) {
+        let command = format!("`skiff restore --volume NAMESPACE/CLAIM{}`", DATA_DIR.with(dir));
+        text += &format!("restore   {} brings a claim back\n", skiff_advice::complete(&command));
+    }
     let left_out = Vec::from_iter(claims.iter().filter(|claim| claim.left_out));
     if !left_out.is_empty() {
         text += &format!("warning   the last backup left out {}\n", join_claim_names(&left_out));
@@ -292,6 +296,7 @@ mod tests {
             "copy on another disk, up to 3d old: shop/db\n",
             "own disk, up to 4d old: shop/mail, shop/films\n",
             "--backup-dir DIR",
+            "skiff restore --volume NAMESPACE/CLAIM --data-dir /nonexistent`",
             "the last backup left out shop/films, shop/large\n",
         ] {
             assert!(text.contains(part), "{part}:\n{text}");

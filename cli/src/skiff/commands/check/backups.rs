@@ -54,7 +54,7 @@ pub(super) async fn check_scheduled_backups(
 }
 
 /// Fetches the reports of all masters that answer. The first report is from the client's master.
-pub(super) async fn fetch_reports(client: &Client) -> anyhow::Result<Vec<Report>> {
+pub(crate) async fn fetch_reports(client: &Client) -> anyhow::Result<Vec<Report>> {
     let request = http::Request::get(master_reports::PATH).body(Vec::new())?;
     let json = timeout(REQUEST_TIMEOUT, client.request_text(request)).await??;
     Ok(serde_json::from_str(&json)?)

@@ -55,7 +55,8 @@ pub(super) async fn findings(dir: &Path, cluster: &ClusterState) -> Vec<Finding>
 
     let mut findings = Vec::new();
     for (volume, loss) in losses {
-        let backup = newest_copy::find(dir, &reports, &volume.name_any()).await;
+        let name = format!("pv/{}", volume.name_any());
+        let backup = newest_copy::find(dir, &reports, &name).await;
         let target = match (&loss, &backup) {
             (Loss::Node(_), Some(_)) => {
                 timeout(CLUSTER_TIMEOUT, chooser.choose(volume)).await.ok().flatten()
@@ -173,7 +174,10 @@ fn describe_loss(
     };
 
     let age = format_time_between(backup.time, now);
-    let problem = format!("{problem}; the newest backup with its files is {age} old");
+    let problem = match &backup.caveat {
+        Some(caveat) => format!("{problem}; {caveat}; the best backup is {age} old"),
+        None => format!("{problem}; the newest backup with its files is {age} old"),
+    };
     let node = target.map(|target| target.node.as_str());
     let command = backup.restore_command(&volumes::argument(volume), node);
     let master = backup.other_master.as_deref().unwrap_or("this machine");
@@ -216,6 +220,7 @@ mod tests {
             time: "2026-01-01T00:00:00Z".parse().unwrap(),
             other_master: Some("master-2".into()),
             data_dir: None,
+            caveat: None,
         };
         let target = Target { node: "b".into(), suits_pods: true };
 
