@@ -77,7 +77,7 @@ impl ScheduledBackupArgs {
         };
         let dir = self.backup_dir.clone().unwrap_or_else(|| data_dir.join(BACKUPS_DIR));
         let settings = Settings {
-            // The master reports the paths of its backups to commands that run in other directories.
+            // Commands in other working directories use the paths that the master reports.
             dir: std::path::absolute(dir)?,
             schedule,
             keep: self.backup_keep.unwrap_or(DEFAULT_OBJECT_BACKUPS),

@@ -557,7 +557,7 @@ pub struct BackupArgs {
 #[command(args = super::commands::restore_volume::flags())]
 #[command(args = super::commands::restore::extra_flags())]
 pub struct RestoreArgs {
-    /// The backup file [default with --volume: the newest good backup of that claim]
+    /// The backup file; with --volume, the default is the newest backup
     ///
     /// You can also give a directory former/TIME, in which a repair has set an earlier state aside.
     #[arg(required = false, required_unless_present = "volume")]
