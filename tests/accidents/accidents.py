@@ -1,4 +1,4 @@
-"""The ten accidents that have one command each. A step begins and ends with three healthy masters."""
+"""The accidents that have one command each. A step begins and ends with three healthy masters."""
 
 import re
 
@@ -6,7 +6,6 @@ from cluster import (
     DATA,
     DEFAULT,
     INSTALL,
-    KEY,
     Cluster,
     member_id,
     request,
@@ -14,6 +13,8 @@ from cluster import (
     serves,
 )
 from machines import Machine, each, eventually
+from new_keys import lost_key, stolen_master
+from uninstall import uninstall
 from user import User, advice_in
 
 
@@ -52,7 +53,7 @@ def own_cluster(cluster: Cluster, user: User) -> None:
     else:
         # The way by hand that the released program advises.
         machine.type(f"systemctl stop skiff; mv {DATA}/store $(mktemp -d); {line}")
-    cluster.welcome(machine)
+    cluster.await_vote(machine)
     kept = machine.sh(f"find {DATA} -name pki").split()
     restores = (machine.attempt(f"skiff restore own.backup --pki {pki} --data-dir $(mktemp -d)").code == 0 for pki in kept)
     assert any(restores), "the join has destroyed the keys of the machine's former cluster"
@@ -65,7 +66,7 @@ def dead_master(cluster: Cluster, user: User) -> None:
     number, backup = member_id(dead), cluster.back_up(dead)
     dead.renew()
     cluster.write_secret(master)
-    dead.refused(f"skiff restore {backup.path} --recovery-key {KEY} --install")
+    dead.refused(f"skiff restore {backup.path} --recovery-key {backup.key} --install")
     master.refused(f"skiff member remove {member_id(wrong)}")
     user.mend(master, f"skiff member remove {number}")
     cluster.join(dead)
@@ -98,9 +99,8 @@ def node_to_master(cluster: Cluster, user: User) -> None:
     """A node becomes a master, after attempts with a node's token and without --join. Its pod keeps running."""
     node, master = user.pick_without_claim(), cluster.home
     user.may_reboot = False
-    node.type("skiff uninstall --purge")
+    cluster.demote(node)
     token = cluster.token(master, flags="")
-    node.type(f"skiff install agent --server {master.url} --token {token}")
     place = f"""--overrides '{{"spec": {{"nodeName": "{node}", "terminationGracePeriodSeconds": 0}}}}'"""
     master.type(f"skiffctl run guest --image skiff-example/busybox:latest --image-pull-policy Never {place} -- sleep 9999")
     guest = "docker ps --quiet --filter name=_guest_guest_"
@@ -109,7 +109,7 @@ def node_to_master(cluster: Cluster, user: User) -> None:
         advice_in(node.refused(f"{INSTALL} {flags}"))
         node.sh("systemctl is-active skiff-agent")
     user.mend(node, f"{INSTALL} {cluster.join_flags(node)}")
-    cluster.welcome(node)
+    cluster.await_vote(node)
     assert node.run("systemctl is-enabled skiff-agent").text != "enabled", "the agent would start beside the master"
     assert node.sh(guest) == container, "the node's pod was replaced"
     master.type("skiffctl delete pod guest")
@@ -137,14 +137,14 @@ def all_gone(cluster: Cluster, user: User) -> None:
     master, directory = user.pick(), f"/mnt/usb/scheduled-{next(cluster.numbers)}"
     user.pick().type("skiff key rotate")
     cluster.write()
-    master.type(f"skiff install up --backup-dir {directory} --backup-volumes 2")
+    master.type(f"skiff install up --backup-dir {directory}")
     backup = cluster.retain(master, eventually("a scheduled backup with volumes", lambda: master.sh(f"ls {directory}/*.tar")))
     for machine in user.dice.choice([[], cluster.machines]):
         machine.number += 10
     each(cluster.machines, Machine.renew)
     master.refused(f"skiff restore {backup.path} --install")
     master.refused(f"skiff restore {backup.path} --recovery-key {backup.pki}/sealing.key --install")
-    user.mend(master, f"skiff restore {backup.path} --recovery-key {KEY} --install")
+    user.mend(master, f"skiff restore {backup.path} --recovery-key {backup.key} --install")
     assert directory in master.file("/etc/skiff/up.env").read_text(), "the restored master schedules no backups"
     for machine in cluster.others(master):
         cluster.join(machine)
@@ -196,3 +196,4 @@ def lost_claim(cluster: Cluster, user: User) -> None:
 
 ACCIDENTS = [broken_master, own_cluster, dead_master, lost_quorum, new_addresses]
 ACCIDENTS += [node_to_master, lost_objects, all_gone, mistaken_restore, lost_claim]
+ACCIDENTS += [lost_key, stolen_master, uninstall]

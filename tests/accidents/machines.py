@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 
 NETWORK = "172.30.13"
@@ -18,6 +19,8 @@ PATIENCE = 90
 # Without an installation, `skiff` is the program under test.
 PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/opt/new"
 STARTED = time.monotonic()
+# A new machine starts at this local time, so that the nightly backup does not depend on the hour at which the suite runs.
+MORNING = timedelta(hours=9)
 
 
 def note(text: str) -> None:
@@ -115,6 +118,14 @@ class Machine:
         self.power_on()
         self.sh(f"echo 127.0.1.1 {self} >>/etc/hosts; echo 'Defaults !secure_path' >/etc/sudoers.d/path")
         self.sh("docker load </srv/busybox.tar")
+        self.set_time_of_day(MORNING)
+
+    def set_time_of_day(self, local_time: timedelta) -> None:
+        """Gives the services that start from now on a time zone in which it is `local_time` now."""
+        minutes, seconds = divmod(int(time.time() - local_time.total_seconds()) % 86400, 60)
+        zone = f"ROOM{minutes // 60}:{minutes % 60:02}:{seconds:02}"
+        self.sh(f"""mkdir -p /etc/systemd/system/service.d
+            printf '[Service]\\nEnvironment=TZ={zone}\\n' >/etc/systemd/system/service.d/zone.conf; systemctl daemon-reload""")
 
     def take_image(self) -> None:
         """Copies the disk block by block, so that the files keep their inodes."""

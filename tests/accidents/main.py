@@ -23,7 +23,7 @@ STEPS: dict[str, Step] = {step.__name__: step for step in ACCIDENTS + SLIPS + EV
 
 
 def plan(seed: int, only: list[str]) -> list[Step]:
-    """An accident, a slip and an event. Any twelve consecutive seeds have all steps."""
+    """An accident, a slip and an event. Any thirteen consecutive seeds have all steps."""
     steps = [kind[seed % len(kind)] for kind in (ACCIDENTS, SLIPS, EVENTS)]
     dice = random.Random(seed)
     # From seed 10 on, a further accident or slip varies the combinations.

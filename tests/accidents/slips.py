@@ -7,7 +7,6 @@ from cluster import (
     DATA,
     DEFAULT,
     INSTALL,
-    KEY,
     Cluster,
     members,
     request,
@@ -57,9 +56,9 @@ def skip_last_copy(cluster: Cluster, user: User) -> None:
     backup = cluster.back_up(master)
     cluster.stop_database()
     cluster.home.type(f"rm -r {DATA}/volumes/pvc-*")
-    master.refused(f"skiff backup --volumes {backup.path}")
+    master.refused(f"skiff backup {backup.path}")
     for _ in range(2):
-        master.type(f"skiff backup --volumes {backup.path} --skip-volume default/data")
+        master.type(f"skiff backup {backup.path} --skip-volume default/data")
     copies = [path for path in master.sh(f"ls {backup.path}*").split() if "volumes/pvc-" in master.run(f"tar -tf {path}").text]
     assert copies, "--skip-volume has erased the last copy of the volume"
     cluster.backups.append(dataclasses.replace(backup, path=copies[0]))
@@ -137,7 +136,7 @@ def backup_on_full_disk(cluster: Cluster, user: User) -> None:
     cluster.in_database("head -c 30000000 /dev/urandom >photos")
     size, free = map(int, re.findall(r"\d\d+", machine.sh("sync -f /var/lib; df -B1 --output=size,avail /var/lib")))
     machine.type(f"fallocate --length {free - size // 10 - 20_000_000} /var/lib/filler")
-    machine.refused("mkdir -p /var/lib/backups; skiff backup --volumes /var/lib/backups/all")
+    machine.refused("mkdir -p /var/lib/backups; skiff backup /var/lib/backups/all")
     machine.type("rmdir /var/lib/backups; rm /var/lib/filler")
     cluster.in_database("rm photos")
     assert cluster.writer() == writer, "the backup has evicted the database"
@@ -196,7 +195,7 @@ def down_after_restore(cluster: Cluster, user: User) -> None:
     master.renew()
     master.type("hostname spare; echo 127.0.1.1 spare >>/etc/hosts")
     user.may_reboot = False
-    user.mend(master, f"skiff restore {backup.path} --recovery-key {KEY} --install")
+    user.mend(master, f"skiff restore {backup.path} --recovery-key {backup.key} --install")
     cluster.write()
 
     master.type("skiff down")

@@ -3,7 +3,7 @@
 import random
 import re
 
-from cluster import DATA, KEY, Backup, Cluster, serves
+from cluster import DATA, Backup, Cluster, serves
 from machines import Machine, Said, each, eventually, note
 
 # These change nothing, only supply a capital, or manage access instead of repairing a master.
@@ -24,6 +24,8 @@ class User:
         self.cluster, self.dice = cluster, dice
         # A step that watches a pod turns this off.
         self.may_reboot = True
+        # The output of all repairs, including those that were killed or repeated.
+        self.terminal = ""
 
     def pick(self) -> Machine:
         return self.dice.choice(self.cluster.machines)
@@ -38,7 +40,7 @@ class User:
             "URL": lambda: cluster.master(but=machine).url,
             "TOKEN": lambda: cluster.token(cluster.master(but=machine)),
             "BACKUP": lambda: cluster.backups[-1].path,
-            "KEY": lambda: KEY,
+            "KEY": lambda: cluster.backups[-1].key,
             "NODE": lambda: cluster.home.name,
         }
         return re.sub(rf"(?<= )({'|'.join(values)})\b", lambda capital: values[capital[0]](), line)
@@ -51,17 +53,32 @@ class User:
             note(f"{machine}$ {line}   # {manner}")
             first = machine.run(line, limit=delay) if manner == "killed by time" else machine.run(f"{line} & {KILL_MIDWAY}")
             note(f"  {first.text} [exit code {first.code}]")
+            self.remember(first)
             if first.code >= 0:
                 return first
             if reboots:
                 machine.cut_power()
                 machine.power_on()
             # A repair that has begun to change the store has passed its checks.
-            return Said(0, machine.type(line)) if manner == "killed midway" else machine.attempt(line)
-        said = machine.attempt(line)
+            return self.remember(Said(0, machine.type(line)) if manner == "killed midway" else machine.attempt(line))
+        said = self.remember(machine.attempt(line))
         if manner == "twice" and said.code == 0:
-            machine.attempt(line)
+            self.remember(machine.attempt(line))
         return said
+
+    def remember(self, said: Said) -> Said:
+        self.terminal += said.text + "\n"
+        return said
+
+    def printed_command(self, start: str) -> str:
+        """The last command for another machine that a repair has printed. A repeated restore makes the earlier tokens invalid."""
+        commands = re.findall(rf"^skiff: +({start} .*)$", self.terminal, re.MULTILINE)
+        assert commands, f"no repair has printed `{start}`: {self.terminal}"
+        return str(commands[-1])
+
+    def install_node(self, node: Machine, line: str) -> None:
+        said = self.repair(node, line)
+        assert said.code == 0, f"{node}: `{line}` fails: {said.text}"
 
     def mend(self, machine: Machine, line: str) -> str:
         """Runs the one command for an accident. Its repetition may be refused if the killed run has done the work."""
@@ -110,6 +127,7 @@ class User:
             # An uninstallation erases only the clusters of services.
             said = machine.type("skiff down --purge")
         assert machine is not self.cluster.home or "default/data" in said, f"the erased claim is not named: {said}"
+        assert re.search(r"erased .*backups", said), f"the purge does not say that it erases the backups: {said}"
         assert not machine.file(DATA).exists(), f"the purge leaves {machine.sh(f'ls -A {DATA}')}"
         return said
 
