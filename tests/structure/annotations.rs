@@ -90,8 +90,8 @@ const INTERNAL: &str = "account-uid applied assignments-from boot-id bundled exp
     pods-validated-since schedule-changed-at source-ranges translates-istio versions volume";
 
 /// The `skiff.dev/` keys of the annotations and labels that users set.
-const SET_BY_USERS: &str =
-    "auth-ca-secret backup gateway ingress-ca ingress-ca-hosts ingress-nginx-defaults mesh tunnel";
+const SET_BY_USERS: &str = "auth-ca-secret backup gateway ingress-ca ingress-ca-hosts \
+    ingress-nginx-defaults mesh pause-limit tunnel";
 
 const INGRESS_SOURCE_DIR: &str = "gateway/control/src/ingress/";
 

@@ -47,6 +47,7 @@ use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Result, Runtime, labels};
 use crate::usage::Meter;
 use crate::volume;
+use crate::volume::rescue::Rescuer;
 use claim_monitor::ClaimMonitor;
 use measure::DiskUsageScope;
 use skiff_api::pod::{is_evictable, is_terminal, uid};
@@ -258,7 +259,13 @@ impl Evictor {
             &self.evicted,
         );
         let mut count = 0;
-        for id in &dead {
+        for container in &containers {
+            let id = &container.id;
+            if !dead.contains(id)
+                || !Box::pin(self.save_stranded_files(container, &containers)).await
+            {
+                continue;
+            }
             match self.runtime.remove(id).await {
                 Ok(()) => count += 1,
                 Err(error) => warn!(%error, id, "cannot remove an exited container"),
@@ -272,6 +279,15 @@ impl Evictor {
             Err(error) => warn!(%error, "cannot remove unused images"),
         }
         Ok(count)
+    }
+
+    /// Saves the files that the user expects on a volume, but that Docker would delete with
+    /// `container`. Returns false if that fails, so that the container must be kept.
+    async fn save_stranded_files(&self, container: &Container, containers: &[Container]) -> bool {
+        let pod_dir = self.config.pod_dir(container.label(labels::POD_UID));
+        let Some(rescuer) = Rescuer::new(self.runtime.as_ref(), pod_dir, None) else { return true };
+        let saved = rescuer.save_files(container, containers).await;
+        saved.inspect_err(|error| warn!(%error, "cannot save a container's files")).is_ok()
     }
 
     /// Removes the files of an evicted pod if none of its containers is running. Returns whether
@@ -291,6 +307,12 @@ impl Evictor {
             |container: &Container| container.label(labels::CONTAINER) == labels::SANDBOX;
         if containers.iter().any(|container| container.is_running() && !is_sandbox(container)) {
             return Ok(false);
+        }
+        // The rescue needs the pod's directory to find the pod's volumes.
+        for container in &containers {
+            if !Box::pin(self.save_stranded_files(container, &containers)).await {
+                return Ok(false);
+            }
         }
         match volume::remove_files_except_teardown_info(&dir).await {
             Ok(freed) => Ok(freed),
