@@ -312,18 +312,98 @@ fn skiff_for_master(lab: &Lab, line: &str) -> Output {
     run(command, None)
 }
 
-/// Creates a backup that contains only this volume, and returns the backup's path. The other
+/// Writes a backup that contains only these volumes, and returns the command's output. The other
 /// volumes are skipped, because other tests leave volumes behind that cannot be saved.
-fn back_up_single_volume(volume: &TestVolume<'_>) -> String {
-    let file = volume.scratch.path().join("backup").display().to_string();
-    let mut line = format!("backup --volumes {file}");
-    for name in volume.lab.kubectl_line("get pv -o jsonpath={..metadata.name}").ok().split(' ') {
-        if name != volume.name {
+fn back_up_only(lab: &Lab, volumes: &[&TestVolume<'_>], file: &str) -> String {
+    let mut line = format!("backup {file}");
+    for name in lab.kubectl_line("get pv -o jsonpath={..metadata.name}").ok().split(' ') {
+        if volumes.iter().all(|volume| volume.name != name) {
             line += &format!(" --skip-volume pv/{name}");
         }
     }
-    skiff_for_master(volume.lab, &line).ok();
+    skiff_for_master(lab, &line).ok()
+}
+
+/// Creates a backup that contains only this volume, and returns the backup's path.
+fn back_up_single_volume(volume: &TestVolume<'_>) -> String {
+    let file = volume.scratch.path().join("backup").display().to_string();
+    back_up_only(volume.lab, &[volume], &file);
     file
+}
+
+/// Asserts that files show one instant of a writer that appends a line to each of them in turn.
+/// `line_counts` is in the writer's order, and each file had `oldest` lines before the copy began.
+#[track_caller]
+fn assert_one_instant(line_counts: &[u64], oldest: u64) {
+    let most = line_counts[0];
+    let fewest = line_counts[line_counts.len() - 1];
+    assert!(line_counts.iter().rev().is_sorted() && most - fewest <= 1, "{line_counts:?}");
+    assert!(fewest >= oldest, "{line_counts:?} is older than {oldest}");
+}
+
+#[test]
+fn copies_of_busy_claims_show_one_instant() {
+    let lab = LAB.get();
+    let tables = TestVolume::new(&lab, "tables", "local");
+    let journal = TestVolume::new(&lab, "journal", "local");
+    let script = "trap exit TERM; while sleep 0.005; do \
+                  echo >>/tables/first; echo >>/journal/second; echo >>/tables/third; done";
+    let claims = [tables.claim, journal.claim];
+    let mounts = claims.map(|claim| json!({"name": claim, "mountPath": format!("/{claim}")}));
+    let volumes =
+        claims.map(|claim| json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}}));
+    lab.apply(&[json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "busy"},
+        "spec": {
+            "restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "volumes": volumes,
+            "containers": [{
+                "name": "c", "image": "skiff-example/busybox", "imagePullPolicy": "Never",
+                "command": ["sh", "-c", script], "volumeMounts": mounts,
+            }],
+        },
+    })]);
+    lab.wait("the writer", LIMIT, &["get", "pod", "busy"], |row| row.contains("Running"));
+
+    // Each line is one byte long.
+    let last_file = tables.dir_on_node("node-1").join("third");
+    let count_written_lines = || last_file.metadata().map_or(0, |metadata| metadata.len());
+    let wait_for_new_lines = || {
+        let known = count_written_lines();
+        eventually("new lines", LIMIT, || match count_written_lines() {
+            count if count > known => Ok(count),
+            count => Err(format!("still {count} lines")),
+        })
+    };
+    let scratch = tables.scratch.path();
+    let count_lines = |command: &str| -> u64 {
+        run_shell_in_dir(scratch, &format!("{command} | wc -l")).parse().unwrap()
+    };
+
+    step("a backup pauses the pod once for both claims");
+    let oldest = wait_for_new_lines();
+    let backup = scratch.join("backup").display().to_string();
+    let output = back_up_only(&lab, &[&tables, &journal], &backup);
+    assert_eq!(output.matches("paused pod default/busy for ").count(), 1, "{output}");
+    let files = [(&tables, "first"), (&journal, "second"), (&tables, "third")];
+    let saved = files.map(|(volume, file)| {
+        count_lines(&format!("tar -xOf backup volumes/{}.tar.gz | tar -xzO ./{file}", volume.name))
+    });
+    assert_one_instant(&saved, oldest);
+
+    step("an export");
+    let oldest = wait_for_new_lines();
+    let export = tables.run_volume_command("export", "out.tar");
+    assert!(export.stderr.contains("paused pod default/busy for "), "{}", export.stderr);
+    export.ok();
+    let exported =
+        ["first", "third"].map(|file| count_lines(&format!("tar -xOf out.tar ./{file}")));
+    assert_one_instant(&exported, oldest);
+
+    wait_for_new_lines();
+    lab.kubectl_line("delete pod/busy pvc/tables pvc/journal").ok();
+    lab.wait("the deletion", LIMIT, &["get", "pv"], |rows| {
+        !rows.contains(&tables.name) && !rows.contains(&journal.name)
+    });
 }
 
 #[test]
@@ -413,7 +493,7 @@ fn the_advice_for_a_deleted_claim_spares_the_claims_of_other_replicas() {
 
     step("a restore rescues the files even if the backup does not contain them");
     let backup = volumes[0].scratch.path().join("plain").display().to_string();
-    skiff_for_master(&lab, &format!("backup {backup}")).ok();
+    skiff_for_master(&lab, &format!("backup --volumes=false {backup}")).ok();
     lab.kubectl_line("delete pvc data-db-0 --wait=false").ok();
     let advice =
         skiff_for_master(&lab, &format!("restore {backup} --volume default/data-db-0")).refused();
