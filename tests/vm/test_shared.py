@@ -17,6 +17,13 @@ WRITER = f"""while [ ! -e /data/stop ]; do
         echo $line | cat >>/data/lines; sync /data/lines; echo $line' || echo failed
     sleep 4
 done; echo stopped; exec sleep 9999"""
+# An NFS client sends its cached writes whenever a process closes the file, even a child that has only inherited it. So one
+# awk writes all lines. The server gets each line of `closed` at once, but the lines of `open` stay in the client's cache.
+CACHING_WRITER = """while sleep 0.1; do echo; done | awk '{
+    print NR >>"/data/closed"; close("/data/closed")
+    print NR >"/data/open"; fflush("/data/open")
+    print NR; fflush()
+}'"""
 
 
 def create(cluster: Any, kind: str, name: str, version: str = "v1", **fields: object) -> None:
@@ -151,6 +158,32 @@ def test_shared_export_is_closed_to_inline_volumes(cluster: Any) -> None:
     eventually("the user's own export", lambda: cluster.field("pod own", ".status.phase") == "Succeeded")
     eventually("the refusals", all_are_refused)
     assert {cluster.field(f"pod {name}", ".status.phase") for name in refused} == {"Pending"}
+
+
+def test_shared_backup_has_the_writes_that_a_client_has_cached(cluster: Any) -> None:
+    home, other = cluster.nodes
+    claim(cluster, "data")
+    start(cluster, home, ["data"])
+    start(cluster, other, ["data"], CACHING_WRITER)
+    assert sh(cluster, other, "grep -w /data /proc/mounts").split()[2].startswith("nfs")
+    # Under emulation, Docker alone may need longer than the default limit.
+    cluster.kubectl("annotate pvc --all skiff.dev/pause-limit=2m")
+    volume = cluster.field("pvc data", ".spec.volumeName")
+
+    def count_saved_lines(file: str) -> int:
+        lines = cluster.master.sh(f"tar -xOf skiff.backup volumes/{volume}.tar.gz | tar -xzO ./{file}").splitlines()
+        assert lines == [str(number) for number in range(1, len(lines) + 1)]
+        return len(lines)
+
+    for _ in range(3):
+        written = int(eventually("a line", lambda: cluster.kubectl(f"logs {other.name} --tail=1")))
+        assert f"default/{other.name}" in cluster.master.sh("skiff backup skiff.backup | grep paused")
+        open_lines = count_saved_lines("open")
+        assert open_lines >= written
+        assert count_saved_lines("closed") - open_lines in (0, 1)
+
+    eventually("further lines", lambda: int(cluster.kubectl(f"logs {other.name} --tail=1")) > open_lines + 1)
+    assert cluster.field(f"pod {other.name}", ".status.containerStatuses[0].restartCount") == "0"
 
 
 def test_shared_class_on_a_nas(cluster: Any) -> None:
