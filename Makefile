@@ -37,7 +37,7 @@ PROFILE := $(shell awk '/^MemTotal/ { print $$2 < 6500000 ? "release" : "package
 RELEASED ?= deb077a7
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard classroom learning csi volume_move
 
-.PHONY: help build packaged install packages container checksums notices check-release advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight instructions growth lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim transcript faults accidents soak soak-tools endurance gateway-conformance mesh-scenes clients lessons course course-lab book-labs upgrade compare shims beside-upstream
+.PHONY: help build packaged install packages container checksums notices check-release advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight instructions growth lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim transcript faults accidents backups backup-times soak soak-tools endurance gateway-conformance mesh-scenes clients lessons course course-lab book-labs upgrade compare shims beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -164,6 +164,16 @@ accidents: $(if $(SKIFF),,build) ## A user's accidents and slips on three machin
 	@old=$$(scripts/build-release $(RELEASED)) && python3 -B tests/accidents/main.py --skiff $(or $(SKIFF),target/release/skiff) \
 		--released "$$old" --image target/accidents/image --results target/accidents \
 		$(SEED:%=--seed %) $(SEEDS:%=--seeds %) $(JOBS:%=--jobs %) $(ONLY:%=--only %)
+
+backups: $(if $(SKIFF),,build) ## Back up and restore busy databases, and kill Skiff during a pause: make backups [ROUNDS=20] [PYTEST="-k WORD"] [SKIFF=PROGRAM]
+	@scripts/install-deps --backups
+	@scripts/build-images --own-names --scenes
+	@python=$$(scripts/install-pytest) && "$$python" -B -m pytest tests/backups $(PYTEST)
+
+backup-times: $(if $(SKIFF),,build) ## The pause and the total time of a backup, beside cp and tar: make backup-times [ROUNDS=3] [SKIFF=PROGRAM]
+	@scripts/install-deps --backups
+	@scripts/build-images --own-names --scenes
+	@PYTHONPATH=tests/scenes python3 -B tests/backups/measure.py $(ROUNDS:%=--rounds %)
 
 # Runs one ignored test of tests/e2e/soak, with its output as it comes.
 SOAK = cd tests && "$$(awk '$$2 == "e2e" { print $$3 }' ../target/test-programs/e2e)" --ignored --nocapture
