@@ -34,9 +34,9 @@ const DATA_KEY: &str = "revocation";
 /// after the newest revocation, so a forged one must not be able to use up the remaining time.
 const MAX_TIME_AHEAD: Duration = Duration::from_hours(1000 * 365 * 24);
 
-/// Whether a Secret with this namespace and name stores a revocation.
-pub(crate) fn is_revocation_secret(namespace: &str, name: &str) -> bool {
-    namespace == NAMESPACE && name.starts_with(NAME_PREFIX)
+/// Whether a Secret with this namespace and name stores revocations.
+pub fn is_revocation_secret(namespace: &str, name: &str) -> bool {
+    namespace == NAMESPACE && (name.starts_with(NAME_PREFIX) || name == LIST_SECRET)
 }
 
 impl Revocation {

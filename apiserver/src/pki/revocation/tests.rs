@@ -111,3 +111,11 @@ fn the_file_never_loses_a_revocation() {
     let of_other_cluster = RevocationFile::new(dir.path(), &new_ca());
     assert!(of_other_cluster.read().unwrap().is_empty());
 }
+
+#[test]
+fn the_list_of_removals_counts_as_a_revocation_secret() {
+    use super::storage::{LIST_SECRET, NAMESPACE, is_revocation_secret};
+
+    assert!(is_revocation_secret(NAMESPACE, LIST_SECRET));
+    assert!(!is_revocation_secret("default", LIST_SECRET));
+}
