@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 use skiff_api::catalogue::Resource;
 use skiff_api::custom::{MAX_OBJECT_BYTES, least_bytes};
 pub(crate) use skiff_api::meta::{rfc3339 as timestamp, text as meta};
-use skiff_api::shape::{Field, Full, Shape, left_out};
+use skiff_api::shape::{Field, Full, Shape, Struct, left_out};
 use skiff_store::{Draft, Entry, Write};
 
 pub(crate) use super::parts::FieldParseMode;
@@ -30,16 +30,27 @@ const REVISION_FIELD: &[u8] = b"\"resourceVersion\":\"";
 const MAX_DEPTH: usize = 100;
 
 /// Builds the store operation that writes `object` under `key`. The object must have a built-in
-/// kind of version `v1`.
+/// kind of version `v1`, or else it must have been read from the store.
 ///
 /// This is for changing a store while no API server is running on it, so the object is not
 /// validated.
 pub fn write_of(key: &str, object: &Value) -> Result<Write, ApiError> {
     let (group, plural, ..) =
         super::object_keys::split(key).ok_or_else(ApiError::no_such_resource)?;
-    let kind = skiff_api::catalogue::find(group, "v1", plural);
-    let kind = kind.ok_or_else(ApiError::no_such_resource)?;
-    Ok(Write::Put(key.into(), encode_for_store(kind, object)?))
+    let built_in = skiff_api::catalogue::find(group, "v1", plural);
+    let api_version = object.get("apiVersion").and_then(Value::as_str);
+    let has_same_version =
+        |resource: &&Resource| api_version.is_none_or(|version| version == resource.api_version());
+    if let Some(resource) = built_in.filter(has_same_version) {
+        return Ok(Write::Put(key.into(), encode_for_store(resource, object)?));
+    }
+
+    // A custom resource, or an object of another version, keeps the type that it states.
+    let kind = object.get("kind").and_then(Value::as_str);
+    let (kind, api_version) = kind.zip(api_version).ok_or_else(ApiError::no_such_resource)?;
+    let (bytes, revision_offset) = encode_with_type(kind, api_version, None, object, "")?;
+    let encrypted = built_in.is_some_and(|resource| resource.encrypted);
+    Ok(Write::Put(key.into(), Draft { bytes, revision_at: Some(revision_offset), encrypted }))
 }
 
 /// Encodes an object for a write to the store. The result has a gap where the store inserts the
@@ -78,6 +89,16 @@ fn encode_object_in_version(
     object: &Value,
     revision: &str,
 ) -> Result<(Bytes, u32), ApiError> {
+    encode_with_type(resource.kind, api_version, resource.behaviour.shape(), object, revision)
+}
+
+fn encode_with_type(
+    kind: &str,
+    api_version: &str,
+    shape: Option<&'static Struct>,
+    object: &Value,
+    revision: &str,
+) -> Result<(Bytes, u32), ApiError> {
     let encoding_error = || ApiError::internal("an object could not be encoded");
     check_depth(object)?;
     let object = object.as_object().ok_or_else(encoding_error)?;
@@ -86,7 +107,7 @@ fn encode_object_in_version(
     let mut out = Vec::with_capacity(1024);
     let mut write = |text: &[u8]| out.extend_from_slice(text);
     write(b"{\"kind\":\"");
-    write(resource.kind.as_bytes());
+    write(kind.as_bytes());
     write(b"\",\"apiVersion\":\"");
     write(api_version.as_bytes());
     write(b"\",\"metadata\":{");
@@ -100,7 +121,6 @@ fn encode_object_in_version(
         }
     }
     out.extend_from_slice(b"}");
-    let shape = resource.behaviour.shape();
     for (key, value) in object {
         if key != "kind" && key != "apiVersion" && key != "metadata" {
             let shape = shape.and_then(|shape| shape.field(key)).map_or(Shape::Any, Field::shape);
