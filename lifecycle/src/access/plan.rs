@@ -186,6 +186,11 @@ impl Plan {
         plan
     }
 
+    /// Returns the changed objects by their store keys. The value `None` deletes the object.
+    pub(crate) fn changes(&self) -> &BTreeMap<String, Option<Value>> {
+        &self.changes
+    }
+
     /// Converts the planned changes into writes to the store.
     pub fn writes(&self) -> Result<Vec<Write>, StoreError> {
         let mut writes = Vec::new();

@@ -126,7 +126,10 @@ impl Binding {
 
     /// If the subject is a ServiceAccount, returns its namespace and name. Otherwise returns
     /// `None`.
-    fn service_account<'a>(&'a self, subject: &'a Subject) -> Option<(&'a str, &'a str)> {
+    pub(crate) fn service_account<'a>(
+        &'a self,
+        subject: &'a Subject,
+    ) -> Option<(&'a str, &'a str)> {
         let name = subject.name.as_str();
         match (subject.kind.as_str(), subject.namespace.as_deref()) {
             ("ServiceAccount", None | Some("")) => Some((self.namespace.as_str(), name)),

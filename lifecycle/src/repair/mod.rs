@@ -22,7 +22,7 @@ pub use addresses::{own_id, set_addresses};
 pub use leave::{has_left, leave, undo_join};
 pub use recover::recover;
 pub use rejoin::Rejoin;
-pub use restore::{ETCD_FLAGS, KeySource, Restore};
+pub use restore::{ETCD_FLAGS, KeySource, LabLayout, Restore};
 
 /// The master that is being repaired.
 #[derive(Debug, Clone, Copy)]

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches as _};
 use skiff_advice::{DATA_DIR, quote};
-use skiff_lifecycle::repair::{ETCD_FLAGS, KeySource, Restore};
+use skiff_lab::{Lab, Machine};
+use skiff_lifecycle::repair::{ETCD_FLAGS, KeySource, LabLayout, Restore};
 
 use super::install::{self, InstalledService, START_TIMEOUT};
 use super::repair;
@@ -76,6 +77,7 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
     let mut restore = restore.with_context(|| format!("cannot restore {}", args.file.display()))?;
     restore.replaces = flags.replace;
     restore.starts = starts_service;
+    restore.lab = find_lab_layout(dir).filter(|_| flags.new_keys);
     let command = match installed {
         Some(_) => master.map_or("up", InstalledService::command),
         None => restore.command(),
@@ -89,6 +91,10 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
         restore.run(master).await
     })
     .await?;
+    if restore.lab.is_some() && !flags.install {
+        // The restore has printed the commands that start the lab.
+        return Ok(());
+    }
     if let Some(service) = master {
         service.change_master_flags(&InstalledService::REMOVE_JOIN_FLAGS)?;
         for name in ETCD_FLAGS.into_iter().filter(|_| starts_service) {
@@ -123,6 +129,25 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
         _ => {}
     }
     Ok(())
+}
+
+/// Describes the lab of the master in `dir`. Returns `None` unless `dir` belongs to a lab's master.
+fn find_lab_layout(dir: &Path) -> Option<LabLayout> {
+    let lab = Lab::open(dir.parent()?, Path::new("skiff")).ok()?;
+    let master = lab.plan.masters().find(|machine| dir.ends_with(&machine.name))?;
+    let is_other = |machine: &&Machine| machine.name != master.name;
+    // A master without data needs no command of its own, because `skiff lab up` lets it join.
+    let other_masters =
+        lab.plan.masters().filter(is_other).filter(|machine| lab.has_joined(machine));
+    let other_machines = lab.plan.machines.iter().filter(is_other);
+    let layout = LabLayout {
+        dir: lab.plan.dir.clone(),
+        master: master.name.clone(),
+        url: lab.url(master),
+        other_masters: other_masters.map(|machine| machine.name.clone()).collect(),
+        other_machines: other_machines.map(|machine| machine.name.clone()).collect(),
+    };
+    Some(layout)
 }
 
 /// Replaces this process with `skiff install`. Returns only if that fails.

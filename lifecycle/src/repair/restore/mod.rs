@@ -26,7 +26,8 @@ use crate::disk::membership::{self, FIRST_MEMBER_ID, Membership};
 use crate::disk::record::Record;
 use crate::disk::{self, former, keys, recovery_key, store_dir};
 use crate::survey::ObservedMasterState;
-use new_keys::KeyReplacement;
+pub use new_keys::LabLayout;
+use new_keys::{Findings, KeyReplacement};
 use replaced::ReplacedState;
 pub use settings::ETCD_FLAGS;
 pub use source::KeySource;
@@ -43,6 +44,8 @@ pub struct Restore {
     /// The arguments that the user has given to `skiff restore`. Error messages use them when they
     /// suggest running the command again.
     pub arguments: String,
+    /// The master's lab, if it has one. The machines of a lab rejoin with other commands.
+    pub lab: Option<LabLayout>,
     source: RestoreSource,
     /// The cluster's new keys, if `--new-keys` is given.
     replacement: Option<KeyReplacement>,
@@ -85,7 +88,7 @@ impl Restore {
         };
         let source = RestoreSource::open(file, keys, data_dir, makes_new_keys).await?;
         let arguments = quote(file) + &flag;
-        Ok(Self { replaces: false, starts: false, arguments, source, replacement: None })
+        Ok(Self { replaces: false, starts: false, arguments, lab: None, source, replacement: None })
     }
 
     /// Checks whether the restore is allowed. If the master is stopped, this also performs the
@@ -155,16 +158,22 @@ impl Restore {
         .await;
         replaced.add_saved_revocations(data_dir, &self.source);
         let had_other_masters = before.members.len() > 1 && !changes_cluster;
-        let has_other_masters = had_other_masters || self.master_addresses_in_backup().count() > 1;
+        let has_other_masters = match &self.lab {
+            Some(lab) => !lab.other_masters.is_empty(),
+            None => had_other_masters || self.master_addresses_in_backup().count() > 1,
+        };
+        let own_node = disk::node_name(data_dir).ok().flatten();
         let mut access_plan = Plan::default();
+        let mut findings = Findings::default();
         let config = StoreConfig::new(store_dir(data_dir), keys.current);
         let Contents { keys: count, revision } =
             self.write_store(&config, Revision(highest_used_revision), &mut |saved| {
                 access_plan = Plan::new(saved, &replaced.later);
-                let mut writes = access_plan.writes()?;
-                if let Some(replacement) = &self.replacement {
-                    writes.extend(replacement.plan_writes(saved, has_other_masters)?);
-                }
+                let Some(replacement) = &self.replacement else { return access_plan.writes() };
+                let own_node = own_node.as_deref();
+                let (writes, found) =
+                    replacement.plan_writes(saved, &access_plan, own_node, has_other_masters)?;
+                findings = found;
                 Ok(writes)
             })?;
 
@@ -196,8 +205,11 @@ impl Restore {
             let server = new_keys::predict_address(&self.source, last_address, data_dir);
             lines.extend(access_plan.report_revoked(data_dir));
             lines.extend(notes);
-            lines.extend(replacement.report_losses(&self.source, data_dir));
-            lines.extend(replacement.report_how_to_rejoin(&server, has_other_masters));
+            lines.extend(replacement.report_losses(&self.source, &findings, data_dir));
+            lines.extend(match &self.lab {
+                Some(lab) => replacement.report_how_to_restart_lab(lab),
+                None => replacement.report_how_to_rejoin(&server, &findings, has_other_masters),
+            });
         } else {
             lines.extend(replaced.report_who_can_access_cluster(&access_plan, data_dir));
             lines.extend(notes);

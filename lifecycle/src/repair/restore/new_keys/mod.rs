@@ -4,12 +4,16 @@
 //! requests a new certificate, and keeps its pods and volumes. So each node needs only a new join
 //! token, which the restore writes into the store and prints.
 
+mod changes;
 mod objects;
+mod rejoin;
 #[cfg(test)]
 mod tests;
+mod workloads;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use serde_json::Value;
@@ -23,10 +27,13 @@ use skiff_apiserver::recovery::RecoveryKey;
 use skiff_store::{Key, Snapshot, StoreError, Write};
 
 use super::source::RestoreSource;
+use crate::access::Plan;
 use crate::disk::keys::ClusterKeys;
 use crate::disk::{self, recovery_key};
 use crate::join::DEFAULT_PORT;
 use crate::survey::is_local_address;
+use changes::Changes;
+pub use rejoin::LabLayout;
 
 /// The new keys and join tokens of a restore.
 pub(super) struct KeyReplacement {
@@ -36,6 +43,15 @@ pub(super) struct KeyReplacement {
     master_token: NewToken,
     /// The store keys of the Secrets that cannot be decrypted.
     lost_secrets: Vec<Key>,
+}
+
+/// What the restore has learned from the backup's objects, for its messages.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// The data directories of the other nodes.
+    node_dirs: BTreeSet<PathBuf>,
+    /// The store keys of the workloads that use the Kubernetes API.
+    api_clients: Vec<String>,
 }
 
 struct NewToken {
@@ -63,20 +79,48 @@ impl KeyReplacement {
         })
     }
 
-    /// Returns the writes that adapt the backup's data `saved` to the new keys. A token for masters
-    /// gives full control, so it is stored only if other masters need it.
+    /// Returns the writes that adapt the backup's data `saved` to the new keys. They include the
+    /// writes of `access_plan`. A token for masters gives full control, so it is stored only if
+    /// other masters need it.
     pub(super) fn plan_writes(
         &self,
         saved: &Snapshot,
+        access_plan: &Plan,
+        own_node: Option<&str>,
         has_other_masters: bool,
-    ) -> Result<Vec<Write>, StoreError> {
+    ) -> Result<(Vec<Write>, Findings), StoreError> {
         let mut join_tokens = vec![self.node_token.secret.clone()];
         join_tokens.extend(has_other_masters.then(|| self.master_token.secret.clone()));
-        objects::plan_writes(saved, &self.ca_pem, &join_tokens, &self.lost_secrets)
+        let mut changes = Changes::new(saved, access_plan.changes().clone());
+        if !self.lost_secrets.is_empty() {
+            objects::release_dependents_of_secrets(&mut changes);
+        }
+        objects::adapt_to_ca(&mut changes, &self.ca_pem, &join_tokens);
+
+        let api_clients = workloads::find_api_clients(&changes);
+        let findings = Findings {
+            node_dirs: rejoin::find_node_dirs(&changes, own_node),
+            api_clients: api_clients.iter().map(|(key, _)| key.clone()).collect(),
+        };
+        if self.can_restart_pods() {
+            workloads::restart(&mut changes, api_clients);
+        }
+        Ok((changes.into_writes()?, findings))
+    }
+
+    /// If a user's Secret is lost, a running pod may have the last copy of a password, and a new pod
+    /// may be unable to start.
+    fn can_restart_pods(&self) -> bool {
+        self.lost_secrets.iter().all(|key| objects::is_generated_by_skiff(key))
     }
 
     /// Returns the lines that tell the user what the new keys have cost.
-    pub(super) fn report_losses(&self, source: &RestoreSource, data_dir: &Path) -> Vec<String> {
+    pub(super) fn report_losses(
+        &self,
+        source: &RestoreSource,
+        findings: &Findings,
+        data_dir: &Path,
+    ) -> Vec<String> {
         let mut lines = match source.keys {
             Some(_) => vec![
                 "the Secrets are kept, and are encrypted with a new key; if the old keys were \
@@ -85,6 +129,7 @@ impl KeyReplacement {
             ],
             None => self.report_lost_secrets(),
         };
+        lines.extend(self.report_api_clients(findings));
         let flag = format!("--data-dir {}", quote(data_dir));
         lines.push(format!(
             "the cluster has a new CA and new keys, so all old kubeconfigs and tokens are invalid. \
@@ -92,14 +137,36 @@ impl KeyReplacement {
              user add NAME {flag}` writes one for an account"
         ));
         lines.push(
-            "restart the pods that use the Kubernetes API, because they may still trust the old \
-             CA; browsers that trust Skiff's ingress CA need its new certificate"
+            "all pods get a new token and the new CA, but a program that has read the old CA needs a \
+             restart; browsers that trust Skiff's ingress CA need its new certificate"
                 .to_owned(),
         );
         lines.push(
             "the next backup creates a new recovery key; earlier backups still need the old keys"
                 .to_owned(),
         );
+        lines
+    }
+
+    fn report_api_clients(&self, findings: &Findings) -> Vec<String> {
+        let mut lines = Vec::new();
+        for key in &findings.api_clients {
+            let Some(workload) = workloads::skiffctl_arguments(key) else { continue };
+            lines.push(match self.can_restart_pods() {
+                true => format!("  {workload}"),
+                false => format!("  `skiffctl rollout restart {workload}`"),
+            });
+        }
+        let heading = match self.can_restart_pods() {
+            true => "these workloads use the Kubernetes API, so they restart to read the new CA:",
+            false => {
+                "these workloads use the Kubernetes API, and must read the new CA; restart them \
+                 once their Secrets exist again:"
+            }
+        };
+        if !lines.is_empty() {
+            lines.insert(0, heading.to_owned());
+        }
         lines
     }
 
@@ -129,36 +196,20 @@ impl KeyReplacement {
     }
 
     /// Returns the lines that tell how the other machines join the master at `server`.
-    ///
-    /// The commands have no backticks, because they run on other machines. They would otherwise be
-    /// completed with this machine's data directory.
     pub(super) fn report_how_to_rejoin(
         &self,
         server: &str,
+        findings: &Findings,
         has_other_masters: bool,
     ) -> Vec<String> {
-        let node_flags = format!("--server https://{server} --token {}", self.node_token.token);
-        let mut lines = vec![
-            "once this master runs, run this command as root on each other node, within a day. The \
-             node keeps its name and its volumes:"
-                .to_owned(),
-            format!("  skiff install agent {node_flags}"),
-            "if a node has no service, restart its agent with this --server and this --token, and \
-             with its other flags as before"
-                .to_owned(),
-        ];
-        if has_other_masters {
-            let token = &self.master_token.token;
-            lines.push("on each other master, run this command as root instead:".to_owned());
-            lines.push(format!("  skiff member rejoin https://{server} --token {token}"));
-        }
-        lines.push(
-            "a machine obeys the old keys until it has joined again; if a machine is gone for \
-             good, bring its volumes to another node with `skiffctl volume move --from OLD --to \
-             NEW`, and then delete its Node"
-                .to_owned(),
-        );
-        lines
+        let url = format!("https://{server}");
+        let master_token = has_other_masters.then_some(&self.master_token.token);
+        rejoin::report_for_machines(&url, &self.node_token.token, &findings.node_dirs, master_token)
+    }
+
+    /// Returns the lines that tell how the other machines of `lab` join the restored master.
+    pub(super) fn report_how_to_restart_lab(&self, lab: &LabLayout) -> Vec<String> {
+        rejoin::report_for_lab(lab, &self.master_token.token)
     }
 }
 
