@@ -144,14 +144,14 @@ pub(crate) struct PauseBlocker {
 impl PauseBlocker {
     /// Runs `work`, and blocks pauses only until the command of the exec session `session` has
     /// started. A command cannot start in a paused container, but a pause does not harm it later.
-    pub(crate) fn release_when_started<T>(
+    pub(crate) async fn release_when_started<T>(
         self,
         runtime: &dyn Runtime,
         session: &str,
         work: impl Future<Output = T>,
-    ) -> impl Future<Output = T> {
+    ) -> T {
         // An error means that the command will not start, so the blocker is not needed either.
-        self.release_when(runtime.exec_outlasts(session, Duration::ZERO), work)
+        self.release_when(runtime.exec_outlasts(session, Duration::ZERO), work).await
     }
 
     /// Runs `work`, and blocks pauses only until `event` has finished.
