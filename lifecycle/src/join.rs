@@ -138,7 +138,8 @@ pub(crate) fn save_join_answer(
     let files = keys::KeyFiles::from_iter(known_keys.map(|(name, text)| (name, text.into_bytes())));
     let dir = pki::dir(data_dir);
     let store = store_dir(data_dir);
-    let replaces_keys = keys::would_replace_secrets(&dir, &files);
+    let replaces_ca = keys::would_replace_ca(&dir, &files);
+    let replaces_keys = replaces_ca || keys::would_replace_secrets(&dir, &files);
     let mut former = None;
     // Move the existing store and keys to a separate directory if the join would overwrite them. A
     // store from an unfinished join has no data yet. It stays in place, and only gets the new
@@ -150,8 +151,8 @@ pub(crate) fn save_join_answer(
         former = former::move_store_to_former_dir(data_dir, replaces_keys)?;
     }
     // The recovery key belongs to the old keys, which may have been stolen. This master gets the
-    // cluster's recovery key with its next backup.
-    if keys::would_replace_ca(&dir, &files) {
+    // cluster's recovery key when it starts.
+    if replaces_ca {
         disk::recovery_key::forget(data_dir)?;
     }
     skiff_store::renumber(&store, id)?;
@@ -175,6 +176,24 @@ mod tests {
     fn a_url_without_a_port_stands_for_two() {
         let expected = ["https://[::1]/", "https://[::1]:6443", "https://a:443"];
         assert_eq!(expand_url_list("https://[::1]/, https://a:443"), expected);
+    }
+
+    #[test]
+    fn a_master_without_its_ca_key_forgets_the_recovery_key_of_another_ca() {
+        for (certificate, keeps_key) in [("old", true), ("new", false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let dir = dir.path();
+            pki::encryption_key(dir).unwrap();
+            std::fs::write(dir.join("pki/ca.crt"), "old").unwrap();
+            std::fs::write(dir.join("recovery.key"), "key").unwrap();
+            let ranges = "10.1.0.0/16".parse().unwrap();
+            let keys = vec![("ca.crt".into(), certificate.into()), ("ca.key".into(), "key".into())];
+            let answer = JoinAnswer { id: 2, keys, cluster_cidr: ranges, service_cidr: ranges };
+
+            let former = save_join_answer(dir, "https://a", None, answer).unwrap().unwrap();
+            assert_eq!(disk::recovery_key::exists(dir), keeps_key, "{certificate}");
+            assert!(disk::recovery_key::exists(&former));
+        }
     }
 
     #[test]

@@ -118,7 +118,8 @@ def stolen_master(cluster: Cluster, user: User) -> None:
         secrets_on(machine)
 
     cluster.take_new_key(master)
-    master.refused(f"skiff key recovery {backup.key}")
+    for machine in cluster.machines:
+        machine.refused(f"skiff key recovery {backup.key}")
     for machine in [master, other]:
         new_backup = cluster.back_up(machine)
         for old_keys in [f"--recovery-key {backup.key}", f"--pki {backup.pki}"]:

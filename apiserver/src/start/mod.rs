@@ -187,6 +187,7 @@ async fn start_cluster_or_standalone_server(
     api.start_updating_rbac_and_crd_caches(&shutdown.drained);
     api.start_catching_up_with_store();
     api.start_following_revocations();
+    api.start_following_recovery_key();
     api.start_leader_tasks();
     let service = api.service.clone();
     let pki = Arc::clone(&api.pki);

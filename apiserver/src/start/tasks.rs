@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::ApiServer;
 use crate::additions::key_rotation::master::KeyRotationParticipant;
-use crate::additions::{observability, revocations};
+use crate::additions::{observability, recovery, revocations};
 use crate::authz::aggregation as role_aggregation;
 use crate::config::ServerMode;
 use crate::extensions::aggregation;
@@ -83,6 +83,17 @@ impl ApiServer {
             let publish =
                 || revocations::store_missing_revocations(store, changes(), &pki, &client);
             tokio::join!(keep_running("revocations", apply), keep_running("revocations", publish));
+        });
+    }
+
+    /// Starts the task that keeps this master's recovery key and the key in the store equal.
+    pub(super) fn start_following_recovery_key(&self) {
+        let state = Arc::clone(&self.service.0);
+        self.spawn(async move {
+            state.catch_up_with_other_masters().await;
+            let store = &state.registry.store;
+            let data_dir = &state.config.data_dir;
+            keep_running("recovery key", || recovery::follow_shared_key(store, data_dir)).await;
         });
     }
 

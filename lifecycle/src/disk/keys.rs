@@ -59,9 +59,14 @@ pub(crate) fn would_replace_secrets(dir: &Path, files: &KeyFiles) -> bool {
     })
 }
 
-/// Whether installing `files` would replace the key of another CA in `dir`.
+/// Whether installing `files` would replace another CA in `dir`. If the key of the CA in `dir` is
+/// lost, the certificates are compared.
 pub(crate) fn would_replace_ca(dir: &Path, files: &KeyFiles) -> bool {
-    std::fs::read(dir.join("ca.key")).is_ok_and(|key| Some(&key) != files.get("ca.key"))
+    let differs = |name: &str| {
+        let present = std::fs::read(dir.join(name)).ok()?;
+        Some(Some(&present) != files.get(name))
+    };
+    differs("ca.key").or_else(|| differs("ca.crt")).unwrap_or(false)
 }
 
 /// Writes the key files into `dir`. The directory itself is kept, because it may be a symbolic link

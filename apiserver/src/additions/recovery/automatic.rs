@@ -6,16 +6,20 @@
 //! - The user has set it with a command. The master then uses that key, and offers it to the others.
 //! - The copy is *automatic*. The master then follows the key in the store.
 //!
+//! A restored store lacks the entry. So every master keeps a copy of the key, and stores the key
+//! again when it starts. Otherwise a master without a copy would create a second key.
+//!
 //! The master that creates a key also writes it to [`TAKE_AWAY_FILE`]. That file is only for the
 //! user, so nothing changes when the user moves it away.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use skiff_store::{Compare, Draft, RECOVERY_ENTRY_KEY, Store, StoreError, Txn, Write};
+use skiff_store::{Compare, Draft, KeyRange, RECOVERY_ENTRY_KEY, Store, StoreError, Txn, Write};
+use tokio::sync::Mutex;
 use tracing::warn;
 
-use super::{KEY_FILE, RecoveryError, RecoveryKey};
+use super::{KEY_FILE, RecoveryError, RecoveryKey, retired};
 
 /// The file in the data directory in which a new recovery key waits until the user takes it away.
 pub const TAKE_AWAY_FILE: &str = "recovery-take-away.key";
@@ -25,6 +29,9 @@ const AUTOMATIC_COMMENT: &str = "# Skiff has chosen this key automatically.\n";
 
 /// A backup waits this long for the store to accept a recovery key, and then continues anyway.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Keeps the backups and [`follow_shared_key`] from changing the key files at the same time.
+pub(super) static KEY_FILES_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Whether Skiff, and not the user, has chosen the recovery key of the master in `data_dir`.
 pub fn is_automatic(data_dir: &Path) -> bool {
@@ -37,30 +44,79 @@ pub fn file_to_take_away(data_dir: &Path) -> Option<PathBuf> {
     Some(data_dir.join(TAKE_AWAY_FILE)).filter(|file| file.exists())
 }
 
-/// Returns the recovery key for a backup of the master in `data_dir`. Two calls for one directory
-/// must not run at the same time.
+/// Keeps the master's copy of the key and the key in the store in agreement, until the store
+/// closes. This creates no key, and writes to the store only if the store has no key.
+pub(crate) async fn follow_shared_key(store: &Store, data_dir: &Path) {
+    loop {
+        let revision = store.revision();
+        let turn = KEY_FILES_LOCK.lock().await;
+        if let Err(error) = share_existing_key(store, data_dir).await {
+            warn!(
+                error = skiff_client::chain(&error),
+                "cannot share the recovery key with the other masters"
+            );
+        }
+        drop(turn);
+
+        let entry = KeyRange::one(RECOVERY_ENTRY_KEY);
+        match async { store.watch(entry, revision)?.next().await }.await {
+            Ok(_) | Err(StoreError::Compacted { .. }) => {}
+            Err(_) => return,
+        }
+    }
+}
+
+/// Returns the recovery key for a backup of the master in `data_dir`. The caller must hold
+/// [`KEY_FILES_LOCK`].
 pub(super) async fn ensure_key(
     store: &Store,
     data_dir: &Path,
 ) -> Result<RecoveryKey, RecoveryError> {
-    let own_key = RecoveryKey::of_master(data_dir)?;
-    let shared_key = read_shared_key(store);
-    if let Some(user_key) = own_key.as_ref().filter(|_| !is_automatic(data_dir)) {
-        if shared_key.as_ref() != Some(user_key) {
-            publish(store, user_key, Txn::default()).await;
-        }
-        return Ok(user_key.clone());
-    }
-
-    let key = match (shared_key, &own_key) {
-        (Some(shared_key), _) => shared_key,
-        (None, Some(own_key)) => propose(store, own_key).await,
-        (None, None) => create_key(store, data_dir).await?,
-    };
-    if own_key.as_ref() != Some(&key) {
+    let Some(key) = share_existing_key(store, data_dir).await? else {
+        let key = create_key(store, data_dir).await?;
         key.write_in_data_dir(data_dir, KEY_FILE, AUTOMATIC_COMMENT)?;
+        return Ok(key);
+    };
+    let has_other_shared_key = read_shared_key(store).is_some_and(|shared_key| shared_key != key);
+    if has_other_shared_key && !is_automatic(data_dir) {
+        publish(store, &key, Txn::default()).await;
     }
     Ok(key)
+}
+
+/// Gives the master's key to a store that has none, and gives the store's key to a master whose key
+/// the user has not set. Returns the master's key, or `None` if neither has a key.
+async fn share_existing_key(
+    store: &Store,
+    data_dir: &Path,
+) -> Result<Option<RecoveryKey>, RecoveryError> {
+    remove_retired_keys(store, data_dir)?;
+    let own_key = RecoveryKey::of_master(data_dir)?;
+    let shared_key = match (read_shared_key(store), &own_key) {
+        (Some(shared_key), _) => shared_key,
+        (None, Some(own_key)) => propose(store, own_key).await,
+        (None, None) => return Ok(None),
+    };
+    if own_key.is_some() && !is_automatic(data_dir) {
+        return Ok(own_key);
+    }
+    if own_key.as_ref() != Some(&shared_key) {
+        shared_key.write_in_data_dir(data_dir, KEY_FILE, AUTOMATIC_COMMENT)?;
+    }
+    Ok(Some(shared_key))
+}
+
+/// Removes the master's files that contain a retired key. The master may have got that key before
+/// it joined the restored cluster.
+fn remove_retired_keys(store: &Store, data_dir: &Path) -> Result<(), RecoveryError> {
+    let retired_ids = retired::copy_from_store(&store.snapshot(), data_dir);
+    for file in [KEY_FILE, TAKE_AWAY_FILE].map(|name| data_dir.join(name)) {
+        if RecoveryKey::read(&file).is_ok_and(|key| retired_ids.contains(&key.id())) {
+            warn!("removing {}, because a restore has replaced that key", file.display());
+            std::fs::remove_file(&file).map_err(|error| RecoveryError::Write(file, error))?;
+        }
+    }
+    Ok(())
 }
 
 /// Creates the cluster's recovery key. Returns the key of another master if that master was faster.
@@ -140,6 +196,62 @@ mod tests {
             assert!(ensure_key(store, dir).await.unwrap() == key);
             assert!(is_automatic(dir) && file_to_take_away(dir).is_none());
         }
+    }
+
+    #[tokio::test]
+    async fn a_restored_cluster_keeps_its_key_whichever_master_backs_up_first() {
+        let store = Store::memory().await.unwrap();
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let [restored, joined] = [dirs[0].path(), dirs[1].path()];
+        assert!(share_existing_key(&store, joined).await.unwrap().is_none());
+        let key = RecoveryKey([1; 32]);
+        key.save(restored).unwrap();
+        share_existing_key(&store, restored).await.unwrap();
+        assert!(ensure_key(&store, joined).await.unwrap() == key);
+        assert!(file_to_take_away(joined).is_none());
+
+        // Further starts write nothing, even if the user has given the masters different keys.
+        RecoveryKey([2; 32]).save(joined).unwrap();
+        let revision = store.revision();
+        for dir in [restored, joined] {
+            share_existing_key(&store, dir).await.unwrap();
+        }
+        assert_eq!(store.revision(), revision);
+    }
+
+    #[tokio::test]
+    async fn a_master_gets_a_copy_without_making_a_backup() {
+        let store = Store::memory().await.unwrap();
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let [first, second] = [dirs[0].path(), dirs[1].path()];
+        let back_up_and_wait = async {
+            let key = ensure_key(&store, first).await.unwrap();
+            while RecoveryKey::of_master(second).unwrap().as_ref() != Some(&key) {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = follow_shared_key(&store, second) => panic!("the store is still open"),
+            waited = tokio::time::timeout(Duration::from_secs(60), back_up_and_wait) => {
+                waited.unwrap();
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn no_master_uses_a_retired_key() {
+        let store = Store::memory().await.unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let stolen = RecoveryKey([1; 32]);
+        stolen.save(dir).unwrap();
+        stolen.export(&dir.join(TAKE_AWAY_FILE)).unwrap();
+        let write = retired::plan_write(&store.snapshot(), &[stolen.id()].into());
+        store.commit(Txn::default().write(write)).await.unwrap();
+
+        assert!(ensure_key(&store, dir).await.unwrap() != stolen);
+        assert!(retired::read(dir).unwrap().contains(&stolen.id()));
     }
 
     #[tokio::test]

@@ -10,6 +10,7 @@
 //! `automatic` creates the key, and shares it among the masters.
 
 mod automatic;
+pub mod retired;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,13 +20,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skiff_store::{BackupError, Store, key_id};
 use tokio::runtime::Handle;
 
 use super::members::{is_shared_key_file, read_shared_keys};
 use crate::pki::encryption_key::{self, decode_base64_key};
+pub(crate) use automatic::follow_shared_key;
 pub use automatic::{TAKE_AWAY_FILE, file_to_take_away, is_automatic};
 
 /// The name of the file in the data directory that contains the master's copy of the recovery key.
@@ -110,9 +111,8 @@ pub struct RecoveryKey([u8; 32]);
 /// `data_dir`. The first backup creates the recovery key if the cluster has none.
 pub fn attach(store: &Store, data_dir: &Path, settings: Settings) {
     let data_dir = data_dir.to_owned();
-    let one_at_a_time = Mutex::new(());
     store.set_recovery_source(Arc::new(move |store: &Store, needed: &str| {
-        let _turn = one_at_a_time.lock();
+        let _turn = Handle::current().block_on(automatic::KEY_FILES_LOCK.lock());
         let key = Handle::current().block_on(automatic::ensure_key(store, &data_dir));
         let collected = key.map_err(io::Error::other).and_then(|key| {
             let data = collect_recovery_data(&data_dir, &settings, needed)?;

@@ -14,7 +14,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use skiff_advice::quote;
 use skiff_apiserver::pki;
-use skiff_apiserver::recovery::RecoveryKey;
+use skiff_apiserver::recovery::{RecoveryKey, retired};
 use skiff_files::room::Thresholds;
 use skiff_ip::Family;
 use skiff_store::{Contents, Revision, Snapshot, StoreConfig, StoreError, Write};
@@ -136,8 +136,9 @@ impl Restore {
             data_dir,
             replaces_keys || replaces_recovery_key || survey.facts.recorded == Recorded::Etcd,
         )?;
+        let mut retired_ids = retired::Ids::new();
         if new_keys.is_some() {
-            new_keys::retire_recovery_keys(&self.source, data_dir)?;
+            retired_ids = new_keys::retire_recovery_keys(&self.source, data_dir)?;
         } else {
             notes.extend(self.restore_recovery_key(data_dir, changes_cluster && former.is_some())?);
         }
@@ -171,8 +172,9 @@ impl Restore {
                 access_plan = Plan::new(saved, &replaced.later);
                 let Some(replacement) = &self.replacement else { return access_plan.writes() };
                 let own_node = own_node.as_deref();
-                let (writes, found) =
+                let (mut writes, found) =
                     replacement.plan_writes(saved, &access_plan, own_node, has_other_masters)?;
+                writes.push(retired::plan_write(saved, &retired_ids));
                 findings = found;
                 Ok(writes)
             })?;

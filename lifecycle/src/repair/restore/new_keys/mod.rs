@@ -23,7 +23,7 @@ use skiff_api::untyped::Place as _;
 use skiff_apiserver::join::{self, JoinToken, Purpose};
 use skiff_apiserver::object_keys;
 use skiff_apiserver::pki::{self, NewKeys};
-use skiff_apiserver::recovery::RecoveryKey;
+use skiff_apiserver::recovery::{RecoveryKey, retired};
 use skiff_store::{Key, Snapshot, StoreError, Write};
 
 use super::source::RestoreSource;
@@ -224,14 +224,20 @@ impl NewToken {
 }
 
 /// Makes the master forget its recovery key, and keeps the user from setting that key or the
-/// backup's key again.
-pub(super) fn retire_recovery_keys(source: &RestoreSource, data_dir: &Path) -> anyhow::Result<()> {
+/// backup's key again. Returns all retired keys that this master knows.
+pub(super) fn retire_recovery_keys(
+    source: &RestoreSource,
+    data_dir: &Path,
+) -> anyhow::Result<retired::Ids> {
     let of_backup = skiff_store::recovery_key_id(source.backup.objects())?;
     let of_master = RecoveryKey::of_master(data_dir).ok().flatten().map(|key| key.id());
-    for id in [of_backup, of_master].into_iter().flatten() {
-        recovery_key::retire(data_dir, &id)?;
-    }
-    recovery_key::forget(data_dir)
+    let ids = retired::Ids::from_iter([of_backup, of_master].into_iter().flatten());
+    let all_ids = retired::add(data_dir, &ids).and_then(|()| retired::read(data_dir));
+    let all_ids = all_ids.with_context(|| {
+        format!("cannot update the list of retired recovery keys in {}", data_dir.display())
+    })?;
+    recovery_key::forget(data_dir)?;
+    Ok(all_ids)
 }
 
 /// Predicts the address at which the restored master will listen, as `HOST:PORT`. `last` is the

@@ -148,6 +148,8 @@ async fn with_the_key_the_secrets_stay_and_no_old_credential_does() {
         assert!(old_keys.files.iter().all(|(name, old)| new_keys.files[name] != *old));
         assert!(new_keys.others.is_empty() && !recovery_key::exists(dir));
         assert!(recovery_key::is_retired(dir, &old_recovery_key.id()).unwrap());
+        let for_other_masters = state.get("/~store/retired-recovery-keys").unwrap();
+        assert_eq!(for_other_masters.value, format!("{}\n", old_recovery_key.id()));
     }
     assert!(recovery_key::exists(&former::list(dir)[0]) && backup.exists());
 }
