@@ -120,8 +120,19 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     Ok(Outcome::Done(vec![format!("master {id} has left its group")]))
 }
 
+/// Whether the master in `data_dir` has left its group with [`leave`], and has not finished
+/// rejoining. An interrupted rejoin may already have moved the store to the directory `former`.
+pub fn must_rejoin(data_dir: &Path) -> bool {
+    if has_left(data_dir) {
+        return true;
+    }
+    let is_interrupted = data_dir.join(RESTORING).exists();
+    let newest_store = former::list(data_dir).into_iter().rfind(|dir| disk::has_store(dir));
+    is_interrupted && newest_store.is_some_and(|dir| has_left(&dir))
+}
+
 /// Whether the store in `data_dir` belongs to a master that [`leave`] has removed from its group.
-pub fn has_left(data_dir: &Path) -> bool {
+fn has_left(data_dir: &Path) -> bool {
     let Ok(Some(left_group)) = disk::read_trimmed(&data_dir.join(LEFT)) else { return false };
     record::Record::read(data_dir).is_some_and(|record| record.group == left_group)
 }
@@ -197,4 +208,29 @@ async fn request_removal(survivors: &[&Client], id: u64) -> anyhow::Result<()> {
         false
     };
     if timeout(REMOVAL_TIMEOUT, attempts).await == Ok(true) { Ok(()) } else { Err(last_error) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_rejoin_is_repeated_only_by_a_master_that_has_left() {
+        for (left_group, expected) in [("present", true), ("earlier", false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let dir = dir.path();
+            std::fs::create_dir_all(dir.join("store/log")).unwrap();
+            record::Record { group: "present".into(), ..Default::default() }.save(dir).unwrap();
+            std::fs::write(dir.join(LEFT), left_group).unwrap();
+            assert_eq!(must_rejoin(dir), expected);
+
+            // The second attempt saves only the keys.
+            for _ in 0..2 {
+                former::move_store_to_former_dir(dir, true).unwrap();
+                assert_eq!(must_rejoin(dir), expected);
+            }
+            std::fs::remove_file(dir.join(RESTORING)).unwrap();
+            assert!(!must_rejoin(dir));
+        }
+    }
 }

@@ -19,7 +19,7 @@ use anyhow::ensure;
 use crate::decision::Recorded;
 use crate::survey::{ObservedMasterState, is_local_address};
 pub use addresses::{own_id, set_addresses};
-pub use leave::{has_left, leave, undo_join};
+pub use leave::{leave, must_rejoin, undo_join};
 pub use recover::recover;
 pub use rejoin::Rejoin;
 pub use restore::{ETCD_FLAGS, KeySource, LabLayout, Restore};

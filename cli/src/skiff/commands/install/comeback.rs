@@ -18,7 +18,7 @@ use crate::skiff::preflight::{self, LockedDataDir};
 pub(super) async fn rejoin_if_master_has_left(service: Service) -> anyhow::Result<()> {
     let installed = InstalledService(service);
     let Some(data_dir) = installed_data_dir(service) else { return Ok(()) };
-    if !installed.is_master() || !repair::has_left(&data_dir) {
+    if !installed.is_master() || !repair::must_rejoin(&data_dir) {
         return Ok(());
     }
 
