@@ -1,6 +1,6 @@
 """A plain `skiff uninstall`, followed by the installation that it advises. The step begins and ends with three healthy masters."""
 
-from cluster import DATA, Cluster, check_objects, members, objects_on, serves
+from cluster import DATA, INSTALL, Cluster, check_objects, members, objects_on, serves
 from guest import Guest
 from machines import Machine
 from user import User, advice_in
@@ -15,7 +15,10 @@ def uninstall(cluster: Cluster, user: User) -> None:
     for node in nodes:
         cluster.demote(node)
     guest = Guest(cluster, nodes[0])
-    user.install_node(guest.node, remove_skiff(guest.node))
+    install = remove_skiff(guest.node)
+    said = guest.node.refused(INSTALL)
+    assert "guests/photos" in said, f"the refusal of a second cluster does not name the node's volume: {said}"
+    user.install_node(guest.node, install)
     guest.check()
 
     reinstall_only_master(cluster, user, guest)

@@ -220,6 +220,9 @@ async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<
     if wanted.settings_path().exists() {
         return Ok(());
     }
+    if wanted == Service::Up {
+        kept::check_new_cluster(&common.data_dir)?;
+    }
     overlaps::check_new_cluster_ranges(&common.data_dir, cluster).await
 }
 

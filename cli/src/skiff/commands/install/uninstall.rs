@@ -114,7 +114,11 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let has_other_data =
         !has_service && kept_dirs.is_empty() && preflight::is_data_dir(Path::new(DATA_DIR));
     if has_other_data {
-        kept_dirs.push(KeptDir { data_dir: DATA_DIR.to_owned(), start_command: "up".to_owned() });
+        let start_command = match kept::has_only_node(Path::new(DATA_DIR)) {
+            true => "agent --server URL".to_owned(),
+            false => "up".to_owned(),
+        };
+        kept_dirs.push(KeptDir { data_dir: DATA_DIR.to_owned(), start_command });
     }
     let has_program = current_binary()?.exists();
     for kept_dir in &kept_dirs {
@@ -166,7 +170,7 @@ async fn remove_service(service: Service, args: &UninstallArgs) -> anyhow::Resul
 
     let is_kept = !args.purge && preflight::is_data_dir(data_dir);
     // Only warn, because a user must be able to uninstall Skiff from a full disk.
-    if is_kept && let Err(error) = data.record_as_kept(service) {
+    if is_kept && let Err(error) = data.record_as_kept(service, args) {
         eprintln!("skiff: warning: {error:#}");
     }
     // Remove the settings file last, because a repeated `skiff uninstall` recognizes the service by
