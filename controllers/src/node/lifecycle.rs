@@ -28,7 +28,8 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::taints::{
-    Readiness, has_eviction_taint, node_readiness, plan_taints, plan_unknown_conditions,
+    Readiness, awaits_new_keys, has_eviction_taint, node_readiness, plan_taints,
+    plan_unknown_conditions,
 };
 use super::zones::{EvictionDecision, ZoneEvictionLimiter};
 use crate::framework::context::Context;
@@ -171,6 +172,10 @@ impl NodeLifecycleController {
     /// Decides whether the node's pods may be evicted now. If the node's pods are already being
     /// evicted, that continues, unless no node of the cluster is ready.
     fn decide_eviction(&self, name: &str, node: &Node) -> EvictionDecision {
+        // Such a node still runs its pods, and their replacements may lack their Secrets.
+        if awaits_new_keys(node) {
+            return EvictionDecision::Held;
+        }
         let mut zones = self.zones.lock();
         if node_readiness(node) == Readiness::Ready
             || (has_eviction_taint(node) && !zones.has_no_ready_node())
@@ -398,6 +403,30 @@ mod tests {
         let at = meta::time(testing::at(1));
         let condition = json!({"type": type_, "status": status, "lastHeartbeatTime": at});
         Node { status: testing::typed(json!({"conditions": [condition]})), ..testing::node(vec![]) }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_keeps_its_pods_until_it_has_the_new_keys() {
+        let context = testing::context(testing::fake_server([200]).0);
+        let (controller, _queue) = NodeLifecycleController::new(&context);
+        let healthy = node_with_condition("Ready", "True");
+        controller.zones.lock().update_node(
+            "other",
+            Some(&healthy),
+            Instant::now(),
+            Duration::ZERO,
+        );
+        tokio::time::advance(Duration::from_secs(3600)).await;
+        for (reason, expected) in [
+            ("ClusterHasNewKeys", EvictionDecision::Held),
+            ("NodeStatusUnknown", EvictionDecision::Now),
+        ] {
+            let ready = json!({"type": "Ready", "status": "Unknown", "reason": reason});
+            let status = testing::typed(json!({"conditions": [ready]}));
+            let node = Node { status, ..testing::node(vec![]) };
+            context.caches.nodes.apply(node.clone());
+            assert_eq!(controller.decide_eviction("node-1", &node), expected, "{reason}");
+        }
     }
 
     #[test]

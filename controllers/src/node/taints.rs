@@ -17,6 +17,8 @@ pub(crate) const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub(crate) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// The key of the taint for a cordoned node.
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
+/// `skiff restore --new-keys` gives this reason to the condition `Ready` of each node.
+const NEW_KEYS_REASON: &str = "ClusterHasNewKeys";
 /// The conditions that only the node itself can report.
 const NODE_REPORTED_CONDITIONS: [&str; 4] =
     ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
@@ -47,6 +49,12 @@ pub(crate) fn node_readiness(node: &Node) -> Readiness {
         // A node that has no `Ready` condition yet is still starting.
         Some(_) | None => Readiness::NotReady,
     }
+}
+
+/// Whether the node sends no heartbeats because it has not joined again since the cluster got new
+/// keys. The node's first report replaces the condition's reason.
+pub(crate) fn awaits_new_keys(node: &Node) -> bool {
+    condition(node, "Ready").is_some_and(|ready| ready.reason.as_deref() == Some(NEW_KEYS_REASON))
 }
 
 /// Returns the conditions with the status `Unknown` that must be written for a node without

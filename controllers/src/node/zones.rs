@@ -42,8 +42,9 @@ pub(crate) enum EvictionDecision {
     /// The eviction of the pods on the unready node may start only after this delay, because of the
     /// rate limit of its zone. The node keeps the taints that it already has.
     In(Duration),
-    /// The node's pods are not evicted for now, because too many nodes in its zone are unready. The
-    /// decision is made again when the readiness of these nodes changes.
+    /// The node's pods are not evicted for now, because too many nodes in its zone are unready, or
+    /// because the node must first get the cluster's new keys. The decision is made again when the
+    /// readiness of these nodes changes.
     Held,
     /// No node of the cluster is ready, so all evictions are turned off. Existing `NoExecute`
     /// taints are removed.

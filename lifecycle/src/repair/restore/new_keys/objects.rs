@@ -15,6 +15,10 @@ use crate::access::TOKEN_PREFIX;
 
 const ROOT_CA_MAP: &str = "kube-root-ca.crt";
 const TOKEN_SECRET_TYPE: &str = "kubernetes.io/service-account-token";
+/// The node lifecycle controller evicts no pods from a node whose condition `Ready` has this reason.
+const NEW_KEYS_REASON: &str = "ClusterHasNewKeys";
+const NEW_KEYS_MESSAGE: &str = "The cluster has new keys, so the node must join again. Its pods \
+     are not replaced until you delete the Node.";
 
 /// Adapts the backup's objects to the CA `ca_pem`, and adds the Secrets `join_tokens`.
 pub(super) fn adapt_to_ca(changes: &mut Changes<'_>, ca_pem: &str, join_tokens: &[Value]) {
@@ -105,9 +109,13 @@ fn free_node_names(changes: &mut Changes<'_>) {
         let mut conditions = conditions.into_iter().flatten();
         let ready = conditions.find(|condition| text_at(condition, "/type") == "Ready");
         let Some(ready) = ready else { continue };
+        // A node that was lost before the backup, such as a stolen one, must still lose its pods.
+        if text_at(ready, "/status") == "Unknown" {
+            continue;
+        }
         ready.put(&["status"], "Unknown");
-        ready.put(&["reason"], "NodeStatusUnknown");
-        ready.put(&["message"], "The cluster has new keys, so the node must join again.");
+        ready.put(&["reason"], NEW_KEYS_REASON);
+        ready.put(&["message"], NEW_KEYS_MESSAGE);
         ready.put(&["lastTransitionTime"], meta::rfc3339(skiff_clock::now()));
         changes.put(key, node);
     }

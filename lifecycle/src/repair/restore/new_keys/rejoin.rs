@@ -74,9 +74,9 @@ pub(super) fn report_for_machines(
         lines.push(format!("  skiff member rejoin {url} --token {token}"));
     }
     lines.push(
-        "a machine obeys the old keys until it has joined again, and after five minutes its pods \
-         may be evicted; if a machine is gone for good, bring its volumes to another node with \
-         `skiffctl volume move --from OLD --to NEW`, and then delete its Node"
+        "a machine obeys the old keys until it has joined again, and it keeps its pods; if a \
+         machine is gone for good, bring its volumes to another node with `skiffctl volume move \
+         --from OLD --to NEW`, and then delete its Node, so that its pods are replaced"
             .to_owned(),
     );
     lines

@@ -21,6 +21,8 @@ const OPERATOR: &str = "/apps/deployments/shop/operator";
 const WEB: &str = "/apps/deployments/shop/web";
 const MESH_POD: &str = "/core/pods/kube-system/skiff-mesh-abcde";
 const NODE: &str = "/core/nodes/worker";
+const LOST_NODE: &str = "/core/nodes/lost";
+const SYSTEM_NAMESPACE: &str = "/core/namespaces/kube-system";
 const REQUEST: &str = "/certificates.k8s.io/certificatesigningrequests/thief";
 
 /// Creates a master's data directory, and returns it with the path of a backup inside it.
@@ -60,6 +62,8 @@ async fn master_with_backup() -> (TempDir, PathBuf) {
         (ROOT_CA, json!({"metadata": {"name": "kube-root-ca.crt"}, "data": {"ca.crt": "old"}})),
         (OWNED, json!({"metadata": {"ownerReferences": owners}})),
         (NODE, node),
+        (LOST_NODE, json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}})),
+        (SYSTEM_NAMESPACE, json!({"metadata": {"name": "kube-system", "uid": "cluster-id"}})),
         (REQUEST, json!({"spec": {"signerName": "kubernetes.io/kube-apiserver-client"}})),
     ] {
         store.commit(Txn::default().write(write_of(key, &object).unwrap())).await.unwrap();
@@ -114,6 +118,11 @@ async fn without_a_key_only_the_secrets_are_lost() {
     assert!(output.contains("rollout restart deployments/operator -n shop"), "{output}");
     assert!(output.contains(" --data-dir /srv/n\n"), "{output}");
     assert_eq!(read_object(&state, NODE)["status"]["conditions"][0]["status"], "Unknown");
+    let reason = |key| read_object(&state, key)["status"]["conditions"][0]["reason"].clone();
+    assert_eq!(reason(NODE), "ClusterHasNewKeys");
+    assert!(reason(LOST_NODE).is_null());
+    // The names of scheduled backups contain the cluster's id.
+    assert_eq!(read_object(&state, SYSTEM_NAMESPACE)["metadata"]["uid"], "cluster-id");
 
     let ca = ClusterKeys::read(&pki::dir(new.path())).unwrap().unwrap();
     let ca = ca.certificate_authority().unwrap();
