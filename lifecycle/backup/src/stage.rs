@@ -185,8 +185,8 @@ fn warning_about_plain_backup(claims: &[String]) -> Option<String> {
     }
     Some(format!(
         "this backup has only objects, so it brings no files for the volumes of {}. These \
-         volumes keep the files that their nodes still have. If files are lost, use a backup \
-         that was made with --volumes, or a scheduled .volumes.tar: `skiff restore BACKUP \
+         volumes keep the files that their nodes still have. If files are lost, use a \
+         scheduled .volumes.tar, or a backup that includes the volumes: `skiff restore BACKUP \
          --volume NAMESPACE/CLAIM`",
         claims.join(", ")
     ))

@@ -229,8 +229,8 @@ fn find_volume_in_backup<'a>(
     let archives = &backup.archive.volumes;
     ensure!(
         !archives.is_empty(),
-        "the backup has only objects; use a backup made with --volumes, or a scheduled \
-         .volumes.tar"
+        "the backup has only objects; use a scheduled .volumes.tar, or a backup that includes \
+         the volumes"
     );
     let found = backup.volume_named(volume).zip(archives.get(volume));
     found.context(
