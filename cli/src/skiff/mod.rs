@@ -138,7 +138,7 @@ fn dispatch_subcommand(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             node::cluster_identity::move_node_to_other_cluster(args)
         }
         Some(("restore", matches)) if !matches.contains_id("file") => {
-            run_with_text_log("warn", newest_backup::restore_claim(matches))
+            run_with_text_log("warn", newest_backup::restore_claims(matches))
         }
         Some(("restore", matches)) if restore_volume::has_volume_flag(matches) => {
             run_with_text_log("warn", restore_volume::run(parse_args(matches)?, matches))

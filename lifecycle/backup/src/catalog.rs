@@ -19,6 +19,8 @@ use crate::archive::{Archive, proc_fd_path};
 pub struct Catalog {
     pub(crate) archive: Archive,
     pub(crate) objects: File,
+    /// The revision of the store at which the backup was made.
+    pub(crate) revision: u64,
     pub(crate) namespaces: Vec<Namespace>,
     pub(crate) claims: Vec<PersistentVolumeClaim>,
     pub(crate) volumes: Vec<PersistentVolume>,
@@ -53,8 +55,11 @@ impl Catalog {
         let mut claims = Vec::new();
         let mut volumes = Vec::new();
         let mut claims_of_pods = Vec::new();
-        skiff_store::plain_entries(&proc_fd_path(&objects), &mut |key, value| {
-            match object_keys::split(key) {
+        let objects_path = proc_fd_path(&objects);
+        let contents =
+            skiff_store::plain_entries(&objects_path, &mut |key, value| match object_keys::split(
+                key,
+            ) {
                 Some(("", "namespaces", ..)) => namespaces.extend(decode_stored_object(value)),
                 Some(("", "persistentvolumeclaims", ..)) => {
                     claims.extend(decode_stored_object(value))
@@ -62,11 +67,11 @@ impl Catalog {
                 Some(("", "persistentvolumes", ..)) => volumes.extend(decode_stored_object(value)),
                 Some(("", "pods", ..)) => claims_of_pods.extend(list_written_claims(value)),
                 _ => {}
-            }
-        })?;
+            })?;
         Ok(Self {
             archive,
             objects,
+            revision: contents.revision.0,
             namespaces,
             claims,
             volumes,
@@ -92,6 +97,28 @@ impl Catalog {
             .iter()
             .map(|claim| row(namespaced_claim_name(claim), volume_name_of_claim(claim)));
         claims.chain(unclaimed.map(|name| row(format!("pv/{name}"), Some(&name)))).collect()
+    }
+
+    /// Lists the saved claims that are missing from `names`, although a pod writes both to them and
+    /// to a claim in `names`. Each name is `NAMESPACE/CLAIM` or `pv/NAME`.
+    pub fn other_saved_claims_of_pods(&self, names: &[String]) -> Vec<String> {
+        let named = Vec::from_iter(names.iter().filter_map(|name| self.volume_name_for(name)));
+        let mut others = BTreeSet::new();
+        for claim in named.iter().flat_map(|volume| self.claims_of_same_pods(volume)) {
+            let Some(volume) = volume_name_of_claim(claim).map(str::to_owned) else { continue };
+            if self.archive.volumes.contains_key(&volume) && !named.contains(&volume) {
+                others.insert(namespaced_claim_name(claim));
+            }
+        }
+        others.into_iter().collect()
+    }
+
+    /// Returns the name of the PersistentVolume to which `NAMESPACE/CLAIM` or `pv/NAME` refers.
+    pub(crate) fn volume_name_for(&self, name: &str) -> Option<String> {
+        match self.claims.iter().find(|claim| namespaced_claim_name(claim) == name) {
+            Some(claim) => volume_name_of_claim(claim).map(str::to_owned),
+            None => name.strip_prefix("pv/").map(str::to_owned),
+        }
     }
 
     /// Returns the UID of the namespace `kube-system`. This UID identifies the cluster, because it
@@ -154,4 +181,27 @@ fn list_written_claims(stored_pod: &[u8]) -> Option<BTreeSet<String>> {
 
 fn decode_stored_object<K: serde::de::DeserializeOwned>(stored: &[u8]) -> Option<K> {
     skiff_codec::decode(&serde_json::from_slice(stored).ok()?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestBackup;
+
+    #[tokio::test]
+    async fn the_other_saved_claims_of_a_pod_are_named() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let backup = TestBackup::default().with_pod(&["data", "wal", "unsaved"]);
+        let backup = backup.with_volume("data", 10).with_volume("wal", 10).with_volume("mail", 10);
+        backup.write(file.path()).await;
+        let catalog = Catalog::open(file.path()).unwrap();
+        let others = |names: &str| {
+            let names = Vec::from_iter(names.split(' ').map(str::to_owned));
+            catalog.other_saved_claims_of_pods(&names).join(" ")
+        };
+        assert_eq!(others("shop/data"), "shop/wal");
+        assert_eq!(others("pv/wal"), "shop/data");
+        assert_eq!(others("shop/data pv/wal"), "");
+        assert_eq!(others("pv/mail"), "");
+    }
 }

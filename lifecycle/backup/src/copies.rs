@@ -4,10 +4,14 @@
 //! `skiff backup` records its path in the data directory. The record is only a list of places to
 //! look at: each file is verified before it is recommended.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+use skiff_apiserver::scheduled_backups::INCOMPLETE;
 use skiff_files::Access;
 
 use crate::archive::has_volumes;
@@ -50,29 +54,69 @@ pub fn list_manual_backups(data_dir: &Path) -> Vec<(Timestamp, PathBuf)> {
     backups
 }
 
-/// The files of one volume in a backup.
+/// Lists the scheduled backups with volumes that belong to the same master as `reported`, each with
+/// its time. A master reports only the newest copy of each volume. But that backup may be damaged,
+/// or may be newer than the deletion of the volume's claim.
+pub fn list_generations_beside(reported: &Path) -> Vec<(Timestamp, PathBuf)> {
+    let Some((series, _)) = split_generation_name(reported) else { return Vec::new() };
+    let mut generations = Vec::new();
+    for entry in reported.with_file_name("").read_dir().into_iter().flatten().flatten() {
+        let path = entry.path();
+        if let Some((other_series, time)) = split_generation_name(&path)
+            && other_series == series
+        {
+            generations.push((time, path.clone()));
+        }
+    }
+    generations
+}
+
+/// Splits the name `skiff-CLUSTER-MASTER-TIME.volumes.tar` into the part before `TIME`, and `TIME`.
+fn split_generation_name(file: &Path) -> Option<(&str, Timestamp)> {
+    let name = file.file_name()?.to_str()?.trim_end_matches(INCOMPLETE);
+    let (series, time) = name.strip_suffix(".volumes.tar")?.rsplit_once('-')?;
+    let time = DateTime::strptime("%Y%m%dT%H%M%SZ", time).ok()?;
+    Some((series, TimeZone::UTC.to_timestamp(time).ok()?))
+}
+
+/// The files of the wanted volumes in a backup.
 pub struct FoundCopy {
-    /// The name of the PersistentVolume in the backup.
-    pub volume: String,
-    /// The other claims of the volume's pods that the backup lacks, each as `NAMESPACE/CLAIM`.
+    /// The names of the PersistentVolumes in the backup that have files.
+    pub volumes: Vec<String>,
+    /// The wanted volumes that were saved without files, each as `NAMESPACE/CLAIM` or `pv/NAME`.
+    pub empty: Vec<String>,
+    /// The other claims of the volumes' pods that the backup lacks, each as `NAMESPACE/CLAIM`.
     pub lacking_claims: Vec<String>,
 }
 
-/// Looks for the files of `name`, which is `NAMESPACE/CLAIM` or `pv/NAME`, in the backup `file`.
-/// This does not verify the files.
-pub fn find_copy(file: &Path, name: &str) -> Option<FoundCopy> {
+/// Looks for the `wanted` volumes in the backup `file`. Each entry lists the names that one volume
+/// may have, as `NAMESPACE/CLAIM` or `pv/NAME`. Returns `None` if the backup lacks one of the
+/// volumes, or if all of them are empty. This does not verify the files.
+pub fn find_copy(file: &Path, wanted: &[Vec<String>]) -> Option<FoundCopy> {
     let catalog = Catalog::open(file).ok()?;
-    let volume = match catalog.rows().into_iter().find(|row| row.name == name) {
-        Some(row) => row.volume?,
-        None => name.strip_prefix("pv/")?.to_owned(),
-    };
-    catalog.archive.non_empty_archive_of(&volume)?;
-    let mut lacking = catalog.claims_of_same_pods(&volume);
-    lacking.retain(|claim| {
-        volume_name_of_claim(claim).is_some_and(|name| !catalog.archive.volumes.contains_key(name))
-    });
-    let lacking_claims = lacking.into_iter().map(namespaced_claim_name).collect();
-    Some(FoundCopy { volume, lacking_claims })
+    let is_saved = |volume: &str| catalog.archive.volumes.contains_key(volume);
+    let mut volumes = Vec::new();
+    let mut empty = Vec::new();
+    let mut lacking_claims = BTreeSet::new();
+    for names in wanted {
+        let mut candidates = names.iter().filter_map(|name| catalog.volume_name_for(name));
+        let volume = candidates.find(|volume| is_saved(volume))?;
+        for claim in catalog.claims_of_same_pods(&volume) {
+            if !volume_name_of_claim(claim).is_some_and(is_saved) {
+                lacking_claims.insert(namespaced_claim_name(claim));
+            }
+        }
+        if catalog.archive.non_empty_archive_of(&volume).is_some() {
+            volumes.push(volume);
+        } else {
+            let mut rows = catalog.rows().into_iter();
+            empty.push(rows.find(|row| row.volume.as_ref() == Some(&volume))?.name);
+        }
+    }
+    if volumes.is_empty() {
+        return None;
+    }
+    Some(FoundCopy { volumes, empty, lacking_claims: lacking_claims.into_iter().collect() })
 }
 
 /// Returns whether the backup `file` has undamaged files of the PersistentVolume `volume`. This
@@ -103,6 +147,11 @@ mod tests {
     use super::*;
     use crate::testing::TestBackup;
 
+    /// Spaces separate the volumes, and commas separate the names of one volume.
+    fn wanted(text: &str) -> Vec<Vec<String>> {
+        text.split(' ').map(|names| names.split(',').map(str::to_owned).collect()).collect()
+    }
+
     #[tokio::test]
     async fn recorded_backups_are_listed_while_they_exist() {
         let dir = tempfile::tempdir().unwrap();
@@ -130,14 +179,40 @@ mod tests {
         let backup = backup.with_volume("wal", 10).with_raw_volume("spool", b"");
         backup.with_volume("mail", 10).write(&file).await;
         for name in ["shop/wal", "pv/wal"] {
-            let copy = find_copy(&file, name).unwrap();
-            assert_eq!(copy.volume, "wal");
+            let copy = find_copy(&file, &wanted(name)).unwrap();
+            assert_eq!(copy.volumes, ["wal"]);
             assert_eq!(copy.lacking_claims, ["shop/data"]);
         }
-        assert!(find_copy(&file, "pv/mail").unwrap().lacking_claims.is_empty());
+        assert!(find_copy(&file, &wanted("pv/mail")).unwrap().lacking_claims.is_empty());
         for name in ["shop/data", "shop/spool", "shop/absent", "wal"] {
-            assert!(find_copy(&file, name).is_none(), "{name}");
+            assert!(find_copy(&file, &wanted(name)).is_none(), "{name}");
         }
+
+        let copy = find_copy(&file, &wanted("shop/spool shop/wal")).unwrap();
+        assert_eq!(copy.volumes, ["wal"]);
+        assert_eq!(copy.empty, ["shop/spool"]);
+        assert!(find_copy(&file, &wanted("shop/wal shop/data")).is_none());
+        let renamed = find_copy(&file, &wanted("pv/new,pv/wal")).unwrap();
+        assert_eq!(renamed.volumes, ["wal"]);
+    }
+
+    #[test]
+    fn the_older_generations_of_the_same_master_are_listed() {
+        let dir = tempfile::tempdir().unwrap();
+        let names = [
+            "skiff-a-master-1-20270101T030000Z.volumes.tar.incomplete",
+            "skiff-a-master-1-20270102T030000Z.volumes.tar",
+            "skiff-a-master-1-20270102T030000Z.backup",
+            "skiff-b-master-1-20270103T030000Z.volumes.tar",
+        ];
+        let files = names.map(|name| dir.path().join(name));
+        for file in &files {
+            std::fs::write(file, "").unwrap();
+        }
+        let mut listed = list_generations_beside(&files[1]);
+        listed.sort();
+        assert_eq!(listed[0].0.to_string(), "2027-01-01T03:00:00Z");
+        assert_eq!(Vec::from_iter(listed.into_iter().map(|(_, file)| file)), files[..2]);
     }
 
     #[tokio::test]

@@ -5,7 +5,7 @@
 //! To restore a whole cluster, [`Verified`] checks the backup file. It then *stages* the volumes:
 //! it puts their saved files into the master's data directory, where they wait until the cluster
 //! runs. The new master then uses [`deliver`] to send the files to their nodes. The module
-//! [`claim`] restores one claim into a running cluster.
+//! [`claim`] restores single claims into a running cluster.
 //!
 //! This crate returns `anyhow` errors, because its errors are shown to users, and no caller needs
 //! to tell them apart.

@@ -1,12 +1,17 @@
-//! `skiff restore --list` and `--volume`: lists the claims in a backup, and restores a single claim
+//! `skiff restore --list` and `--volume`: lists the claims in a backup, and restores single claims
 //! into a running cluster.
 
-use anyhow::Context;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
 use clap::{Arg, ArgAction, ArgMatches};
+use kube::Client;
 use skiff_backup::Catalog;
+use skiff_backup::claim::{self, Outcome, Request};
 use skiff_files::progress::size;
 
 use super::backup::terminal_messages;
+use super::check::newest_copy::restore_command;
 use crate::skiff::args::RestoreArgs;
 use crate::skiff::{access, cluster_dir};
 use crate::skiffctl::shared::output::align_columns;
@@ -27,7 +32,13 @@ pub(crate) fn flags() -> [Arg; 4] {
             .help("Only list the claims in the backup; needs no cluster and no keys"),
         flag(VOLUME_FLAG)
             .value_name("NAMESPACE/CLAIM")
-            .help("Only bring this claim, or pv/NAME, back into the running cluster"),
+            .action(ArgAction::Append)
+            .help("Only bring this claim, or pv/NAME, back into the running cluster")
+            .long_help(
+                "Only bring this claim, or pv/NAME, back into the running cluster\n\n\
+                 Repeat the flag to restore several claims from one backup. Their pods start only \
+                 when all of them are restored.",
+            ),
         flag(NODE_FLAG).value_name("NODE").requires(VOLUME_FLAG).help(
             "Node for the claim's files [default: its former node if ready, else a suitable \
              node]",
@@ -55,27 +66,84 @@ pub(crate) async fn run(args: RestoreArgs, flags: &ArgMatches) -> anyhow::Result
         print!("{}", format_claim_table(&backup));
         return Ok(());
     }
-    // Check that `--volume` is given. The flags `--node` and `--overwrite` require it, but clap
-    // does not enforce this if `--volume` conflicts with another given flag.
-    let name =
-        flags.get_one::<String>(VOLUME_FLAG).context("--node and --overwrite need --volume")?;
+    let request = read_request(flags)?;
     let dir = if cluster_dir::is_data_dir_default(flags) {
         cluster_dir::find_cluster_dir()
     } else {
         args.data_dir
     };
     let client = access::admin_client(&dir)?;
-    let node = flags.get_one::<String>(NODE_FLAG).map(String::as_str);
-    skiff_backup::claim::restore(
-        &client,
-        &backup,
-        name,
-        node,
-        flags.get_flag(OVERWRITE_FLAG),
-        terminal_messages(),
-    )
-    .await
-    .with_context(|| format!("cannot restore {name} from {file}"))
+    restore_claims(&client, &backup, &args.file, &dir, &request).await
+}
+
+/// Reads `--volume`, `--node` and `--overwrite`.
+pub(super) fn read_request(flags: &ArgMatches) -> anyhow::Result<Request> {
+    let mut names = Vec::new();
+    for name in flags.get_many::<String>(VOLUME_FLAG).into_iter().flatten() {
+        if !names.contains(name) {
+            names.push(name.clone());
+        }
+    }
+    // The flags `--node` and `--overwrite` require `--volume`, but clap does not enforce this if
+    // `--volume` conflicts with another given flag.
+    ensure!(!names.is_empty(), "--node and --overwrite need --volume");
+    let node = flags.get_one::<String>(NODE_FLAG).cloned();
+    Ok(Request { names, node, overwrite: flags.get_flag(OVERWRITE_FLAG) })
+}
+
+/// Restores claims from `backup`, which was read from `file`, and names the other claims of their
+/// pods. `dir` is the directory of this machine's cluster.
+pub(super) async fn restore_claims(
+    client: &Client,
+    backup: &Catalog,
+    file: &Path,
+    dir: &Path,
+    request: &Request,
+) -> anyhow::Result<()> {
+    let messages = terminal_messages();
+    let outcome = claim::restore(client, backup, request, messages).await;
+    let others = backup.other_saved_claims_of_pods(&request.names);
+    let result = outcome.as_ref().ok().copied();
+    if let Some(advice) = advise_about_other_claims(&others, request, result, file, dir) {
+        (messages.warn)(&advice);
+    }
+    let names = request.names.join(", ");
+    outcome.map(drop).with_context(|| format!("cannot restore {names} from {}", file.display()))
+}
+
+/// Returns the advice to restore the `others` together with the requested claims. `outcome` is
+/// `None` if the restore has failed.
+fn advise_about_other_claims(
+    others: &[String],
+    request: &Request,
+    outcome: Option<Outcome>,
+    file: &Path,
+    dir: &Path,
+) -> Option<String> {
+    if others.is_empty() {
+        return None;
+    }
+    let all = [request.names.as_slice(), others].concat();
+    let node = request.node.as_deref();
+    let others_text = others.join(", ");
+    let fact = format!("the same pods also write to {others_text}");
+    match outcome {
+        Some(Outcome::Restored) => Some(format!(
+            "{fact}, which this command has not restored. A database needs all its claims from \
+             the same instant. To delete the present files of all these claims, and restore them \
+             together, run `{} --overwrite`",
+            restore_command(file, &all, node, Some(dir))
+        )),
+        // The claims have newer files than the backup, so do not recommend replacing them.
+        Some(Outcome::Kept) => Some(format!(
+            "{fact}; if such a claim is lost too, run `{}`",
+            restore_command(file, others, node, Some(dir))
+        )),
+        None => Some(format!(
+            "{fact}; to restore all these claims to the same instant, use `{}`",
+            restore_command(file, &all, node, Some(dir))
+        )),
+    }
 }
 
 fn format_claim_table(backup: &Catalog) -> String {
@@ -85,4 +153,41 @@ fn format_claim_table(backup: &Catalog) -> String {
         rows.push(vec![row.name, volume, node, row.bytes.map_or("<not saved>".into(), size)]);
     }
     align_columns(&rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::skiff::args::Cli;
+
+    fn request_of(line: &str) -> Request {
+        let matches = Cli::command().try_get_matches_from(line.split(' ')).unwrap();
+        read_request(matches.subcommand_matches("restore").unwrap()).unwrap()
+    }
+
+    #[test]
+    fn the_flag_for_a_claim_can_be_repeated() {
+        let request = request_of("skiff restore --volume a/b --volume a/c --volume a/b file");
+        assert_eq!(request.names, ["a/b", "a/c"]);
+    }
+
+    #[test]
+    fn the_advice_names_all_claims_of_the_pod() {
+        let request = request_of("skiff restore file --volume shop/data");
+        let advise = |others: &[String], outcome| {
+            advise_about_other_claims(others, &request, outcome, Path::new("f"), Path::new("/d"))
+        };
+        assert_eq!(advise(&[], Some(Outcome::Restored)), None);
+        let cases = [
+            (Some(Outcome::Restored), "shop/data --volume shop/log --data-dir /d --overwrite"),
+            (Some(Outcome::Kept), "shop/log --data-dir /d"),
+            (None, "shop/data --volume shop/log --data-dir /d"),
+        ];
+        for (outcome, flags) in cases {
+            let advice = advise(&["shop/log".to_owned()], outcome).unwrap();
+            assert!(advice.ends_with(&format!("`skiff restore f --volume {flags}`")), "{advice}");
+        }
+    }
 }

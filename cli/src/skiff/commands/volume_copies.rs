@@ -15,7 +15,7 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use skiff_advice::{DATA_DIR, LAB_DIR};
 use skiff_api::volume::{BACKUP, home, is_excluded_from_backups};
-use skiff_apiserver::master_reports::{Report, SavedVolume};
+use skiff_apiserver::master_reports::{Backups, Report, SavedVolume};
 use skiff_backup::volumes;
 use skiff_client::Api;
 
@@ -30,6 +30,8 @@ const MAX_NAMES: usize = 8;
 /// A PersistentVolume that has a claim.
 pub(super) struct ClaimedVolume {
     name: String,
+    /// The names under which backups may have the volume's files.
+    saved_names: Vec<String>,
     /// The claim, as `NAMESPACE/NAME`.
     claim: String,
     created: Option<Timestamp>,
@@ -95,7 +97,9 @@ pub(super) async fn list_volumes(client: &Client) -> anyhow::Result<Vec<ClaimedV
             Some(_) => None,
         };
         let created = volume.metadata.creation_timestamp.as_ref().map(|created| created.0);
-        claimed.push(ClaimedVolume { name: volume.name_any(), claim, created, exemption });
+        let name = volume.name_any();
+        let saved_names = volumes::saved_names(volume);
+        claimed.push(ClaimedVolume { name, saved_names, claim, created, exemption });
     }
     claimed.sort_by(|first, second| first.claim.cmp(&second.claim));
     Ok(claimed)
@@ -112,7 +116,7 @@ pub(super) fn find_copies(volumes: &[ClaimedVolume], masters: &[Report]) -> Vec<
     let last_backup = all_saved.map(time_of_last_save).max();
     let mut claims = Vec::new();
     for volume in volumes {
-        let saved = series.iter().filter_map(|backups| backups.volumes.get(&volume.name));
+        let saved = series.iter().filter_map(|backups| find_saved(backups, volume));
         let last_save = saved.map(time_of_last_save).max();
         let is_missing_from_last_backup = last_backup.is_some_and(|time| {
             let existed = volume.created.is_none_or(|created| created < time);
@@ -136,8 +140,12 @@ pub(super) fn find_copies(volumes: &[ClaimedVolume], masters: &[Report]) -> Vec<
     claims
 }
 
+fn find_saved<'a>(backups: &'a Backups, volume: &ClaimedVolume) -> Option<&'a SavedVolume> {
+    volume.saved_names.iter().find_map(|name| backups.volumes.get(name))
+}
+
 fn copy_on(master: &Report, volume: &ClaimedVolume) -> Option<VolumeCopy> {
-    let saved = master.volume_backups.as_ref()?.volumes.get(&volume.name)?;
+    let saved = find_saved(master.volume_backups.as_ref()?, volume)?;
     Some(VolumeCopy {
         master: master.name.clone(),
         file: saved.file.clone(),
@@ -248,7 +256,9 @@ mod tests {
 
     fn volume(name: &str, created_day: i64) -> ClaimedVolume {
         let claim = format!("shop/{name}");
-        ClaimedVolume { name: name.into(), claim, created: Some(day(created_day)), exemption: None }
+        let saved_names = vec![name.to_owned()];
+        let created = Some(day(created_day));
+        ClaimedVolume { name: name.into(), saved_names, claim, created, exemption: None }
     }
 
     /// Each copy is the volume's name, the day of the backup, and whether it is on another disk.
@@ -302,6 +312,15 @@ mod tests {
             assert!(text.contains(part), "{part}:\n{text}");
         }
         assert!(find_copies(&volumes, &[]).is_empty(), "without reports, nothing is known");
+    }
+
+    #[test]
+    fn a_restored_volume_has_the_copies_of_its_former_name() {
+        let mut restored = volume("new", 6);
+        restored.saved_names.push("db".into());
+        let claims = find_copies(&[restored], &[report("a", &[("db", 5, false)])]);
+        assert_eq!(claims[0].protection, Protection::OwnDisk);
+        assert!(!claims[0].left_out);
     }
 
     #[test]

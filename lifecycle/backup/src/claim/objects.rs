@@ -146,7 +146,7 @@ impl ClaimObjects {
     ///
     /// The error tells the user to stop the pods. So call this only if stopping the pods would not
     /// erase any files; see [`crate::volumes::Endangered`].
-    pub(super) fn check_not_being_deleted(&self, argument: &str) -> anyhow::Result<()> {
+    pub(super) fn check_not_being_deleted(&self, volume_flags: &str) -> anyhow::Result<()> {
         let namespace = self.namespace.iter().map(|namespace| ("namespace", namespace.meta()));
         let claim = self.claim.iter().map(|claim| ("claim", claim.meta()));
         for (kind, metadata) in namespace.chain(claim) {
@@ -154,7 +154,7 @@ impl ClaimObjects {
                 metadata.deletion_timestamp.is_none(),
                 "{kind} {} is being deleted, and the deletion waits for its pods to stop. Scale \
                  their workload to 0, wait until the {kind} is gone, and run `skiff restore \
-                 BACKUP --volume {argument}`",
+                 BACKUP {volume_flags}`",
                 metadata.name.as_deref().unwrap_or_default()
             );
         }
@@ -206,6 +206,27 @@ impl ClaimObjects {
             && self.claim.as_ref().is_none_or(|claim| claim.uid().is_some())
     }
 
+    /// Fails if the volume cannot be blocked, or if the API server would refuse the claim.
+    pub(super) async fn check_can_be_prepared(&self, client: &Client) -> anyhow::Result<()> {
+        check_not_being_cloned(&self.volume)?;
+        // The API server refuses every claim until its namespace exists.
+        if self.namespace.as_ref().is_some_and(|namespace| namespace.uid().is_none()) {
+            return Ok(());
+        }
+        self.check_claim_can_be_created(client).await
+    }
+
+    async fn check_claim_can_be_created(&self, client: &Client) -> anyhow::Result<()> {
+        if let Some(claim) = self.claim.as_ref().filter(|claim| claim.uid().is_none()) {
+            let dry_run_params = PostParams { dry_run: true, ..PostParams::default() };
+            claims_api_for(client, claim)
+                .create(&dry_run_params, claim)
+                .await
+                .context("cannot create the claim")?;
+        }
+        Ok(())
+    }
+
     /// Prepares the API objects for the restore. Annotates the volume, so that no pod starts on it
     /// while its files are transferred. Creates the namespace, the volume and the claim if they are
     /// missing, and waits until the claim is bound. A new volume is placed on `node`.
@@ -221,15 +242,13 @@ impl ClaimObjects {
         if let Some(namespace) =
             self.namespace.as_ref().filter(|namespace| namespace.uid().is_none())
         {
-            Api::<Namespace>::all(client.clone()).create(&post, namespace).await?;
-            (messages.say)(&format!("created namespace {}", namespace.name_any()));
-        }
-        if let Some(claim) = self.claim.as_ref().filter(|claim| claim.uid().is_none()) {
-            let dry_run_params = PostParams { dry_run: true, ..PostParams::default() };
-            claims_api_for(client, claim)
-                .create(&dry_run_params, claim)
-                .await
-                .context("cannot create the claim")?;
+            match Api::<Namespace>::all(client.clone()).create(&post, namespace).await {
+                Ok(_) => (messages.say)(&format!("created namespace {}", namespace.name_any())),
+                // The restore has created the namespace for another claim.
+                Err(kube::Error::Api(status)) if status.code == 409 => {}
+                Err(error) => return Err(error.into()),
+            }
+            self.check_claim_can_be_created(client).await?;
         }
         // The claim may be unbound, and may request another StorageClass or size than the volume in
         // the backup has. In that case, let the provisioner create a new volume on the node that
@@ -252,9 +271,7 @@ impl ClaimObjects {
                 home(current) == home(&observed),
                 "another command has moved the volume meanwhile"
             );
-            if matches!(Transfer::of(current), Some(Transfer::Clone { .. })) {
-                bail!(blocked(current).unwrap_or_default());
-            }
+            check_not_being_cloned(current)?;
             current.annotations_mut().insert(TRANSFER.into(), transfer.to_string());
             if has_claim {
                 current.annotations_mut().remove(RESCUED);
@@ -279,6 +296,13 @@ impl ClaimObjects {
         }
         wait_until_bound(client, claim).await.map(drop)
     }
+}
+
+fn check_not_being_cloned(volume: &PersistentVolume) -> anyhow::Result<()> {
+    if matches!(Transfer::of(volume), Some(Transfer::Clone { .. })) {
+        bail!(blocked(volume).unwrap_or_default());
+    }
+    Ok(())
 }
 
 /// When a claim is deleted, Skiff may keep ("rescue") its volume. This function finds such a volume

@@ -10,7 +10,7 @@ use skiff_api::volume_transfer::{COPIES, Transfer, copies};
 use skiff_client::Api;
 
 use super::objects::ClaimObjects;
-use super::{REACTION_TIMEOUT, node_has_files_message, wait_until_done_or_deleted};
+use super::{REACTION_TIMEOUT, Request, node_has_files_message, wait_until_done_or_deleted};
 use crate::Messages;
 use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{self, Agent, home_among, node_named, pods_of, relocate, update};
@@ -34,17 +34,20 @@ pub(super) struct VolumePlacement {
 
 impl VolumePlacement {
     /// Chooses the node for the restore. Fails if the restore could lose files, or if the node has
-    /// no room for `bytes`.
+    /// no room for `bytes`. `sibling_node` is the node that the same restore has chosen for another
+    /// local volume of the same pods.
     pub(super) async fn choose_and_check_target_node(
         client: &Client,
         objects: &ClaimObjects,
-        requested_name: Option<&str>,
+        request: &Request,
+        sibling_node: Option<&Node>,
         facts: Facts,
         bytes: u64,
     ) -> anyhow::Result<Self> {
         let overwrite = facts.overwrite;
         let volume = &objects.volume;
         let mut ready = volumes::nodes(client).await?;
+        let requested_name = request.node.as_deref();
         let requested_node =
             requested_name.map(|name| node_named(&ready, name).cloned()).transpose()?;
         let registered_home = home_among(volume, &ready).map(Node::name_any).ok();
@@ -75,6 +78,7 @@ impl VolumePlacement {
         let node = match requested_node
             .as_ref()
             .or(ready_home.filter(|_| objects.existed || home_has_files))
+            .or(sibling_node)
         {
             Some(node) => node,
             None => choose_node_for_volume(client, volume, &ready).await?,
@@ -92,8 +96,8 @@ impl VolumePlacement {
             bail!(
                 "node {silent} is not ready, but may still run the volume's pods on newer files \
                  than the backup has; bring it back, or switch it off and run `skiff restore \
-                 BACKUP --volume {} --node {target_name}`",
-                volumes::argument(volume)
+                 BACKUP {} --node {target_name}`",
+                request.volume_flags()
             );
         }
         let resumes_import =
@@ -155,10 +159,12 @@ impl VolumePlacement {
     }
 
     /// Warns the user if the pods of a local volume may be unable to run on the volume's new node.
+    /// `restored_volumes` has the names of all volumes of the same restore.
     pub(super) async fn warn_if_pods_cannot_run_on_new_node(
         &self,
         client: &Client,
         volume: &PersistentVolume,
+        restored_volumes: &[String],
         messages: Messages,
     ) -> anyhow::Result<()> {
         let pods = pods_of(client, volume).await?;
@@ -172,7 +178,7 @@ impl VolumePlacement {
             ));
         }
         for other in local_volumes_used_by(client, &pods).await? {
-            if other.name_any() != volume.name_any() && !is_home(&other, &self.node) {
+            if !restored_volumes.contains(&other.name_any()) && !is_home(&other, &self.node) {
                 let other = volumes::shown(&other);
                 (messages.warn)(&format!(
                     "pods wait until you also move or restore {other} to node {target_name}"

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, try_join};
 use jiff::Timestamp;
-use kube::{Client, ResourceExt};
+use kube::Client;
 use parking_lot::Mutex;
 use skiff_apiserver::master_reports::SavedVolume;
 use skiff_apiserver::scheduled_backups::{Job, NOT_STARTED, Nodes, Saved, Survey};
@@ -120,7 +120,8 @@ impl Generations {
             for (name, member) in newest {
                 let file = &member.path;
                 let Some(time) = time_of(file) else { continue };
-                let volume = existing.iter().find(|volume| volume.name_any() == name);
+                let volume =
+                    existing.iter().find(|volume| volumes::saved_names(volume).contains(&name));
                 let copy = SavedVolume {
                     file: file.display().to_string(),
                     time,

@@ -96,6 +96,15 @@ impl Endangered {
         Ok(Self(endangered))
     }
 
+    /// Adds the volumes of `other` that are not in this list yet.
+    pub(crate) fn include(&mut self, other: Self) {
+        for volume in other.0 {
+            if self.0.iter().all(|known| known.name_any() != volume.name_any()) {
+                self.0.push(volume);
+            }
+        }
+    }
+
     /// Whether the pods can be stopped without erasing the files of any volume.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

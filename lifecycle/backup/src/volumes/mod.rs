@@ -7,6 +7,7 @@ mod agent;
 mod endangered;
 mod holds;
 mod nodes;
+pub(crate) mod origin;
 pub mod replacement;
 mod target;
 mod users;
@@ -27,6 +28,10 @@ pub use nodes::{names, node_named};
 pub(crate) use nodes::{query_other_nodes_for_files, stores_on_device};
 pub use target::{check_room, targets};
 pub use users::{attempt, is_running, pods_of};
+
+/// Annotation of a volume into which `skiff restore --volume` has written the files of another
+/// volume. It contains the name of that volume, under which the older backups have the files.
+pub(crate) const RESTORED_FROM: &str = "skiff.dev/restored-from";
 
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
@@ -77,6 +82,14 @@ pub fn argument(volume: &PersistentVolume) -> String {
         Some((namespace, name)) => format!("{namespace}/{name}"),
         None => format!("pv/{}", volume.name_any()),
     }
+}
+
+/// Returns the names under which backups may have the files of a volume: the volume's own name, and
+/// the name of the volume from which it was restored.
+pub fn saved_names(volume: &PersistentVolume) -> Vec<String> {
+    let mut names = vec![volume.name_any()];
+    names.extend(volume.annotations().get(RESTORED_FROM).cloned());
+    names
 }
 
 /// Reads a PersistentVolume, applies `change` to it, and writes it back. After a conflict, all

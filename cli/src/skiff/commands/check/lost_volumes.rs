@@ -2,6 +2,8 @@
 //!
 //! A volume's files are out of reach if its node is not ready or was deleted, or if a ready node no
 //! longer has the volume's directory.
+//!
+//! The lost claims of one pod share a command, so that their files come from the same backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -13,6 +15,7 @@ use kube::{Client, ResourceExt};
 use skiff_api::node::is_ready;
 use skiff_api::volume::{class_of_volume, is_home, is_shared, was_created};
 use skiff_api::volume_transfer::blocked;
+use skiff_apiserver::master_reports::Report;
 use skiff_backup::claim::choose_node_for_volume;
 use skiff_backup::volumes;
 use skiff_observability::lost_volume::{LostVolume, has_wanted_files};
@@ -41,6 +44,24 @@ struct Target {
     suits_pods: bool,
 }
 
+/// The lost volumes that one command restores.
+struct Group<'a> {
+    losses: Vec<(&'a PersistentVolume, Loss)>,
+    /// The UIDs of the pods that use these volumes.
+    pods: BTreeSet<String>,
+    backup: Option<BackupFile>,
+}
+
+impl Group<'_> {
+    /// Whether the group's command should also restore `volume`, which the `pods` use.
+    fn is_related(&self, volume: &PersistentVolume, pods: &BTreeSet<String>) -> bool {
+        // One command restores all its volumes on one node. So a shared volume must not tie
+        // together the local volumes of pods that may need different nodes.
+        let has_shared = is_shared(volume) || self.losses.iter().any(|(other, _)| is_shared(other));
+        !self.pods.is_disjoint(pods) && (!has_shared || self.pods == *pods)
+    }
+}
+
 /// Returns an error for each volume whose files are out of reach. `dir` is the directory of this
 /// machine's cluster.
 pub(super) async fn findings(dir: &Path, cluster: &ClusterState) -> Vec<Finding> {
@@ -54,18 +75,63 @@ pub(super) async fn findings(dir: &Path, cluster: &ClusterState) -> Vec<Finding>
     let mut chooser = TargetChooser { client: &client, ready, targets_of_pods: BTreeMap::new() };
 
     let mut findings = Vec::new();
-    for (volume, loss) in losses {
-        let name = format!("pv/{}", volume.name_any());
-        let backup = newest_copy::find(dir, &reports, &name).await;
-        let target = match (&loss, &backup) {
-            (Loss::Node(_), Some(_)) => {
-                timeout(CLUSTER_TIMEOUT, chooser.choose(volume)).await.ok().flatten()
-            }
-            _ => None,
-        };
-        findings.push(describe_loss(volume, &loss, backup.as_ref(), target.as_ref(), cluster.now));
+    for group in group_losses(&client, dir, &reports, losses).await {
+        let lost = Vec::from_iter(group.losses.iter().map(|(volume, _)| *volume));
+        let has_lost_node = group.losses.iter().any(|(_, loss)| matches!(loss, Loss::Node(_)));
+        let backup = group.backup.as_ref();
+        let mut target = None;
+        // A local volume restricts the choice more than a shared volume does.
+        if let Some(volume) = lost.iter().copied().min_by_key(|volume| is_shared(volume))
+            && has_lost_node
+            && backup.is_some()
+        {
+            target = timeout(CLUSTER_TIMEOUT, chooser.choose(volume)).await.ok().flatten();
+        }
+        let names = Vec::from_iter(lost.iter().copied().map(volumes::argument));
+        for (volume, loss) in &group.losses {
+            let target = target.as_ref();
+            findings.push(describe_loss(volume, loss, &names, backup, target, cluster.now));
+        }
     }
     findings
+}
+
+/// Puts the lost volumes of a pod into one group, if one backup has them all. Each group keeps the
+/// order of `losses`.
+async fn group_losses<'a>(
+    client: &Client,
+    dir: &Path,
+    reports: &[Report],
+    losses: Vec<(&'a PersistentVolume, Loss)>,
+) -> Vec<Group<'a>> {
+    let mut groups: Vec<Group<'a>> = Vec::new();
+    for (volume, loss) in losses {
+        let listed = timeout(CLUSTER_TIMEOUT, volumes::pods_of(client, volume)).await;
+        let users = listed.ok().and_then(Result::ok).unwrap_or_default();
+        let pods = BTreeSet::from_iter(users.iter().filter_map(ResourceExt::uid));
+
+        // Prefer a group that has a backup, because no volume can join a volume that was never
+        // saved.
+        let related = groups.iter_mut().filter(|group| group.is_related(volume, &pods));
+        let related = related.max_by_key(|group| group.backup.is_some());
+        if let Some(group) = related {
+            let members = group.losses.iter().map(|(member, _)| *member);
+            let wanted = Vec::from_iter(members.chain([volume]).map(names_in_backups));
+            if let Some(backup) = newest_copy::find(dir, reports, &wanted).await {
+                group.losses.push((volume, loss));
+                group.pods.extend(pods);
+                group.backup = Some(backup);
+                continue;
+            }
+        }
+        let backup = newest_copy::find(dir, reports, &[names_in_backups(volume)]).await;
+        groups.push(Group { losses: vec![(volume, loss)], pods, backup });
+    }
+    groups
+}
+
+fn names_in_backups(volume: &PersistentVolume) -> Vec<String> {
+    volumes::saved_names(volume).iter().map(|name| format!("pv/{name}")).collect()
 }
 
 async fn find_losses<'a>(
@@ -140,9 +206,12 @@ impl TargetChooser<'_> {
     }
 }
 
+/// `names` has all claims that are restored together with `volume`. Only the finding of the first
+/// claim shows the command.
 fn describe_loss(
     volume: &PersistentVolume,
     loss: &Loss,
+    names: &[String],
     backup: Option<&BackupFile>,
     target: Option<&Target>,
     now: Timestamp,
@@ -179,7 +248,8 @@ fn describe_loss(
         None => format!("{problem}; the newest backup with its files is {age} old"),
     };
     let node = target.map(|target| target.node.as_str());
-    let command = backup.restore_command(&volumes::argument(volume), node);
+    let command = backup.restore_command(names, node);
+    let first = names.first().cloned().unwrap_or_default();
     let master = backup.other_master.as_deref().unwrap_or("this machine");
     let restore = match (loss, target) {
         (Loss::Node(_), None) => format!(
@@ -187,6 +257,9 @@ fn describe_loss(
              check to get the command that restores {}",
             backup.path.display()
         ),
+        _ if first != volumes::argument(volume) => {
+            format!("use the command for {first}, which restores this claim too")
+        }
         (_, Some(Target { node, suits_pods: false })) => format!(
             "run on {master}: `{command}`. The volume's pods wait until their nodeSelector and \
              affinity allow {node}"
@@ -203,10 +276,19 @@ mod tests {
     use super::*;
 
     fn text_of(loss: &Loss, backup: Option<&BackupFile>, target: Option<&Target>) -> String {
+        text_in_group(loss, &["shop/data".into()], backup, target)
+    }
+
+    fn text_in_group(
+        loss: &Loss,
+        names: &[String],
+        backup: Option<&BackupFile>,
+        target: Option<&Target>,
+    ) -> String {
         let spec = json!({"claimRef": {"namespace": "shop", "name": "data"}});
         let volume = from_value(json!({"metadata": {"name": "v"}, "spec": spec})).unwrap();
         let now = "2026-01-01T05:00:00Z".parse().unwrap();
-        let finding = describe_loss(&volume, loss, backup, target, now);
+        let finding = describe_loss(&volume, loss, names, backup, target, now);
         assert_eq!(finding.subject, "claim shop/data");
         format!("{} → {}", finding.message, finding.cure.unwrap())
     }
@@ -233,6 +315,13 @@ mod tests {
 
         let text = text_of(&Loss::Files("a".into()), Some(&backup), None);
         assert!(text.ends_with("`skiff restore /b/x.tar --volume shop/data`"), "{text}");
+
+        let mut names = ["shop/data".to_owned(), "shop/log".to_owned()];
+        let text = text_in_group(&dead, &names, Some(&backup), Some(&target));
+        assert!(text.ends_with(" --volume shop/data --volume shop/log --node b`"), "{text}");
+        names.reverse();
+        let text = text_in_group(&dead, &names, Some(&backup), Some(&target));
+        assert!(text.contains("the command for shop/log") && !text.contains("--volume"), "{text}");
 
         let text = text_of(&dead, Some(&backup), None);
         assert!(text.contains("no ready node") && !text.contains("--volume"), "{text}");

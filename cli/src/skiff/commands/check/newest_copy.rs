@@ -1,19 +1,20 @@
-//! Finds the newest good backup of a volume, and builds the command that restores it.
+//! Finds the newest good backup of some volumes, and builds the command that restores them.
 //!
 //! The candidates are the scheduled backups that the masters report, and this master's manual
 //! backups. A file on this machine is verified first. For a file on another machine, the report of
 //! that master counts.
 //!
-//! The claims of one pod must show the same instant. So a backup that lacks one of them is chosen
-//! only if no older backup has them all.
+//! The claims of one pod must show the same instant. So a backup that has no files of one of them
+//! is chosen only if no older backup is more complete.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jiff::Timestamp;
 use skiff_advice::{DATA_DIR, quote};
-use skiff_apiserver::master_reports::Report;
+use skiff_apiserver::master_reports::{Backups, Report, SavedVolume};
 use skiff_backup::copies::{self, FoundCopy};
 use tokio::sync::oneshot;
 
@@ -32,99 +33,142 @@ pub(crate) struct BackupFile {
     pub(crate) other_master: Option<String>,
     /// The data directory of the master that has the file, if it is known.
     pub(crate) data_dir: Option<PathBuf>,
-    /// A sentence for the user, if this backup or a newer one lacks another claim of the same pods.
+    /// A sentence for the user, if this backup or a newer one has no files of a related claim.
     pub(crate) caveat: Option<String>,
 }
 
 impl BackupFile {
-    /// Returns the command that restores `volume`, which is `NAMESPACE/CLAIM` or `pv/NAME`.
-    pub(crate) fn restore_command(&self, volume: &str, node: Option<&str>) -> String {
-        let node_flag = node.map(|node| format!(" --node {}", quote(node))).unwrap_or_default();
-        let dir_flag = self.data_dir.as_deref().map(|dir| DATA_DIR.with(dir)).unwrap_or_default();
-        let file = quote(&self.path);
-        format!("skiff restore {file} --volume {}{node_flag}{dir_flag}", quote(volume))
+    /// Returns the command that restores `names` from this backup.
+    pub(crate) fn restore_command(&self, names: &[String], node: Option<&str>) -> String {
+        restore_command(&self.path, names, node, self.data_dir.as_deref())
     }
 }
 
-/// Returns the newest backup that has good files of `name`, which is `NAMESPACE/CLAIM` or
-/// `pv/NAME`. `dir` is the directory of this machine's cluster, and the first of the `reports` is
-/// from its master.
-pub(crate) async fn find(dir: &Path, reports: &[Report], name: &str) -> Option<BackupFile> {
-    let mut candidates = scheduled_backups(dir, reports, name);
+/// Returns the command that restores `names`, each of which is `NAMESPACE/CLAIM` or `pv/NAME`.
+pub(crate) fn restore_command(
+    file: &Path,
+    names: &[String],
+    node: Option<&str>,
+    data_dir: Option<&Path>,
+) -> String {
+    let volume_flags = names.iter().map(quote).collect::<Vec<_>>().join(" --volume ");
+    let node_flag = node.map(|node| format!(" --node {}", quote(node))).unwrap_or_default();
+    let dir_flag = data_dir.map(|dir| DATA_DIR.with(dir)).unwrap_or_default();
+    format!("skiff restore {} --volume {volume_flags}{node_flag}{dir_flag}", quote(file))
+}
+
+/// Returns the newest backup that has good copies of all `wanted` volumes. Each entry lists the
+/// names that one volume may have, as `NAMESPACE/CLAIM` or `pv/NAME`. `dir` is the directory of
+/// this machine's cluster, and the first of the `reports` is from its master.
+pub(crate) async fn find(
+    dir: &Path,
+    reports: &[Report],
+    wanted: &[Vec<String>],
+) -> Option<BackupFile> {
+    let mut candidates = scheduled_backups(dir, reports, wanted);
     candidates.extend(manual_backups(dir));
     candidates.sort_by_key(|backup| (Reverse(backup.time), backup.other_master.is_some()));
-    // The newest backup that has the volume, but lacks another claim of its pods.
-    let mut partial: Option<BackupFile> = None;
+    // The best backup so far, and the number of related claims of which it has no files.
+    let mut best: Option<BackupFile> = None;
+    let mut fewest_gaps = usize::MAX;
     for backup in candidates {
         if backup.other_master.is_some() {
             // The masters share their copies, so the other master probably lacks the same claims.
-            if partial.is_none() {
+            if best.is_none() {
                 return Some(backup);
             }
             continue;
         }
-        let Some(copy) = find_good_copy(&backup.path, name).await else { continue };
-        if copy.lacking_claims.is_empty() {
-            return Some(BackupFile { caveat: partial.and_then(|newer| newer.caveat), ..backup });
+        let Some(copy) = find_copy(&backup.path, wanted).await else { continue };
+        let gaps = copy.lacking_claims.len() + copy.empty.len();
+        if gaps >= fewest_gaps || !is_undamaged(&backup.path, &copy).await {
+            continue;
         }
-        let caveat = format!(
-            "the backup {} has the volume, but lacks {}, to which the same pods write",
-            backup.path.display(),
-            copy.lacking_claims.join(", ")
-        );
-        partial = partial.or(Some(BackupFile { caveat: Some(caveat), ..backup }));
+        if gaps == 0 {
+            return Some(BackupFile { caveat: best.and_then(|newer| newer.caveat), ..backup });
+        }
+        let caveat = Some(describe_gaps(&backup.path, &copy));
+        best = Some(BackupFile { caveat, ..backup });
+        fewest_gaps = gaps;
     }
-    partial
+    best
 }
 
-/// Lists the reported backups on this machine, and the other masters' newest copies of `name`. The
-/// reports know only the names of PersistentVolumes, so the latter are found only for `pv/NAME`.
-fn scheduled_backups(dir: &Path, reports: &[Report], name: &str) -> Vec<BackupFile> {
+fn describe_gaps(file: &Path, copy: &FoundCopy) -> String {
+    let file = file.display();
+    if copy.lacking_claims.is_empty() {
+        return format!("the backup {file} has an empty copy of {}", copy.empty.join(", "));
+    }
+    let lacking = copy.lacking_claims.join(", ");
+    format!("the backup {file} has the volume, but lacks {lacking}, to which the same pods write")
+}
+
+/// Lists the scheduled backups on this machine, and each other master's backup with the newest
+/// copies of all `wanted` volumes. The reports know only the names of PersistentVolumes, so the
+/// latter are found only for `pv/NAME`.
+fn scheduled_backups(dir: &Path, reports: &[Report], wanted: &[Vec<String>]) -> Vec<BackupFile> {
     // All masters of a lab are on this machine.
     let is_lab = matches!(access::find_lab(dir), Ok(Some(_)));
     let mut backups = Vec::new();
     for (index, report) in reports.iter().enumerate() {
         let Some(series) = &report.volume_backups else { continue };
-        let is_here = index == 0 || is_lab;
-        let reported_dir = report.data_dir.as_ref().map(PathBuf::from);
-        for (volume, saved) in &series.volumes {
-            let backup = BackupFile {
+        if index == 0 || is_lab {
+            let files = list_files_on_this_machine(series).into_iter();
+            backups.extend(files.map(|(path, time)| file_on_this_machine(dir, path, time)));
+        } else if let Some(saved) = find_reported_copy(series, wanted) {
+            backups.push(BackupFile {
                 path: PathBuf::from(&saved.file),
                 time: saved.time,
-                other_master: (!is_here).then(|| report.name.clone()),
-                data_dir: if is_here { Some(dir.to_owned()) } else { reported_dir.clone() },
+                other_master: Some(report.name.clone()),
+                data_dir: report.data_dir.as_ref().map(PathBuf::from),
                 caveat: None,
-            };
-            let may_have_files = is_here || name.strip_prefix("pv/") == Some(volume.as_str());
-            if may_have_files && !backups.contains(&backup) {
-                backups.push(backup);
-            }
+            });
         }
     }
     backups
 }
 
+fn list_files_on_this_machine(series: &Backups) -> BTreeMap<PathBuf, Timestamp> {
+    let mut files = BTreeMap::new();
+    for saved in series.volumes.values() {
+        files.insert(PathBuf::from(&saved.file), saved.time);
+    }
+    let generations = files.keys().next().map(|file| copies::list_generations_beside(file));
+    files.extend(generations.into_iter().flatten().map(|(time, path)| (path, time)));
+    files
+}
+
+/// Returns a master's newest copy of the `wanted` volumes, if all of them are in the same file.
+fn find_reported_copy<'a>(series: &'a Backups, wanted: &[Vec<String>]) -> Option<&'a SavedVolume> {
+    let mut saved = Vec::new();
+    for names in wanted {
+        saved.push(names.iter().find_map(|name| series.volumes.get(name.strip_prefix("pv/")?))?);
+    }
+    let first = *saved.first()?;
+    saved.iter().all(|copy| copy.file == first.file).then_some(first)
+}
+
 fn manual_backups(dir: &Path) -> Vec<BackupFile> {
     let Some(master_dir) = access::find_master_dir(dir) else { return Vec::new() };
     let files = copies::list_manual_backups(&master_dir).into_iter();
-    let backups = files.map(|(time, path)| BackupFile {
-        path,
-        time,
-        other_master: None,
-        data_dir: Some(dir.to_owned()),
-        caveat: None,
-    });
-    backups.collect()
+    files.map(|(time, path)| file_on_this_machine(dir, path, time)).collect()
 }
 
-async fn find_good_copy(file: &Path, name: &str) -> Option<FoundCopy> {
+fn file_on_this_machine(dir: &Path, path: PathBuf, time: Timestamp) -> BackupFile {
+    BackupFile { path, time, other_master: None, data_dir: Some(dir.to_owned()), caveat: None }
+}
+
+async fn find_copy(file: &Path, wanted: &[Vec<String>]) -> Option<FoundCopy> {
     let path = file.to_owned();
-    let name = name.to_owned();
-    let copy = read_in_time(move || copies::find_copy(&path, &name)).await.flatten()?;
+    let wanted = wanted.to_vec();
+    read_in_time(move || copies::find_copy(&path, &wanted)).await.flatten()
+}
+
+async fn is_undamaged(file: &Path, copy: &FoundCopy) -> bool {
     let path = file.to_owned();
-    let volume = copy.volume.clone();
-    let is_good = read_in_time(move || copies::has_good_copy(&path, &volume)).await;
-    is_good.unwrap_or(true).then_some(copy)
+    let volumes = copy.volumes.clone();
+    let verify = move || volumes.iter().all(|volume| copies::has_good_copy(&path, volume));
+    read_in_time(verify).await.unwrap_or(true)
 }
 
 /// Runs `read` on another thread. Returns `None` if it takes longer than [`VERIFY_TIMEOUT`].
@@ -157,13 +201,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("master");
         let reports = [report("here", 2026), report("old", 2024), report("new", 2025)];
-        let backup = find(&dir, &reports, "pv/v").await.unwrap();
+        let renamed = vec!["pv/restored".to_owned(), "pv/v".to_owned()];
+        let backup = find(&dir, &reports, std::slice::from_ref(&renamed)).await.unwrap();
         assert_eq!(backup.other_master.as_deref(), Some("new"));
         assert_eq!(
-            backup.restore_command("shop/data", Some("node-2")),
-            "skiff restore '/no such disk/new.tar' --volume shop/data --node node-2 --data-dir \
-             /srv/skiff"
+            backup.restore_command(&["shop/data".into(), "shop/log".into()], Some("node-2")),
+            "skiff restore '/no such disk/new.tar' --volume shop/data --volume shop/log --node \
+             node-2 --data-dir /srv/skiff"
         );
-        assert_eq!(find(&dir, &reports, "pv/unsaved").await, None);
+        assert_eq!(find(&dir, &reports, &[renamed, vec!["pv/unsaved".into()]]).await, None);
     }
 }
