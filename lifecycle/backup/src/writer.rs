@@ -30,6 +30,7 @@ use crate::archive::{EMPTY_TAR, OBJECTS_MEMBER, volume_member_name};
 use crate::selection::{
     command_to_exclude_from_backups, list_claims_excluded_from_backups, sort_smallest_first,
 };
+use crate::volumes::origin::Origin;
 use crate::volumes::{self, Agent, argument, home_among, shown};
 
 /// The maximum number of attempts to save a volume whose PersistentVolume changes during each
@@ -380,6 +381,11 @@ impl<'a> BackupTarWriter<'a> {
                 return Ok(());
             }
             Some(Transfer::Restore) => bail!(blocked(volume).unwrap_or_default()),
+            // A restore has written this volume, but maybe not the other volumes of its pods. A
+            // backup of all of them would look complete, and have files of different times.
+            Some(_) if Origin::of(volume) != Origin::Present => {
+                bail!("its restore is unfinished; if `skiff restore` was interrupted, repeat it")
+            }
             _ => {}
         }
         let home = home_among(volume, &self.nodes).map_err(|error| {
