@@ -404,6 +404,21 @@ fn copies_of_busy_claims_show_one_instant() {
     lab.wait("the deletion", LIMIT, &["get", "pv"], |rows| {
         !rows.contains(&tables.name) && !rows.contains(&journal.name)
     });
+
+    step("one command restores both deleted claims");
+    let both = "--volume default/tables --volume default/journal";
+    skiff_for_master(&lab, &format!("restore {backup} {both}")).ok();
+    let restored = files.map(|(volume, file)| {
+        count_lines(&format!("cat {}", volume.dir_on_node("node-1").join(file).display()))
+    });
+    assert_eq!(restored, saved);
+    let single = skiff_for_master(&lab, &format!("restore {backup} --volume default/tables"));
+    assert!(single.stderr.contains(both), "{}", single.stderr);
+    single.refused();
+    lab.kubectl_line("delete pvc/tables pvc/journal").ok();
+    lab.wait("the second deletion", LIMIT, &["get", "pv"], |rows| {
+        !rows.contains(&tables.name) && !rows.contains(&journal.name)
+    });
 }
 
 #[test]
