@@ -94,7 +94,11 @@ pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
 /// the default data directory, because the module `cluster_dir` may then choose a different
 /// directory, such as a lab's.
 fn kubeconfig_flag(dir: &Path, needs_root: bool) -> String {
-    let file = std::path::absolute(dir).unwrap_or_default().join(kubeconfig::FILE);
+    // The kubeconfig of a lab's master works only inside that machine.
+    let lab = super::access::find_lab(dir).ok().flatten();
+    let lab_dir = lab.and_then(|lab| lab.plan.dir.canonicalize().ok());
+    let file = std::path::absolute(lab_dir.as_deref().unwrap_or(dir)).unwrap_or_default();
+    let file = file.join(kubeconfig::FILE);
     let is_named = std::env::var_os("KUBECONFIG").is_some_and(|named| Path::new(&named) == file);
     // The `skiffctl` command that Skiff suggests may start with sudo, which drops `KUBECONFIG`.
     // That command then needs `--kubeconfig` even if the variable is set.
