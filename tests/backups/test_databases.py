@@ -42,7 +42,7 @@ def start_clients(lab):
     redis_address = lab.get("pod", "redis")["status"]["podIP"]
     server = f"-h {postgres_address} -U postgres"
     commands = {
-        "pgbench": ["sh", "-c", f"exec pgbench {server} --no-vacuum --client 2 --rate 100 --time 86400"],
+        "pgbench": ["sh", "-c", f"exec pgbench {server} --no-vacuum --client 2 --rate 100 --time 86400 postgres"],
         "checkpoints": ["sh", "-c", f"while psql {server} -qc checkpoint; do sleep 1; done"],
         "redis-client": python_command("databases", "write_redis", redis_address),
     }

@@ -106,6 +106,10 @@ impl Cluster {
             "--data-dir",
         ]);
         command.arg(data_dir);
+        // Let the master believe that it is noon, so that no nightly backup disturbs a test.
+        let now = std::time::UNIX_EPOCH.elapsed().expect("the clock is after 1970");
+        let hours_after_noon = (now.as_secs() / 3600 % 24).cast_signed() - 12;
+        command.env("TZ", format!("NOON{hours_after_noon}"));
         self.in_cluster_namespace(command)
     }
 
