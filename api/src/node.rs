@@ -8,6 +8,10 @@ use crate::conditions;
 /// runs nothing.
 pub const HOLLOW: &str = "skiff.dev/hollow";
 
+/// The reason that `skiff restore --new-keys` gives to each node's condition `Ready`. Such a node
+/// keeps its pods until it has joined again.
+pub const NEW_KEYS_REASON: &str = "ClusterHasNewKeys";
+
 /// Whether the node is a hollow node, which only pretends to run its pods.
 pub fn is_hollow(node: &Node) -> bool {
     node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(HOLLOW))

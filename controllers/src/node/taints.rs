@@ -6,6 +6,7 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
+use skiff_api::node::NEW_KEYS_REASON;
 use skiff_api::node::{condition, taints};
 
 use super::zones::EvictionDecision;
@@ -17,8 +18,6 @@ pub(crate) const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub(crate) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// The key of the taint for a cordoned node.
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
-/// `skiff restore --new-keys` gives this reason to the condition `Ready` of each node.
-const NEW_KEYS_REASON: &str = "ClusterHasNewKeys";
 /// The conditions that only the node itself can report.
 const NODE_REPORTED_CONDITIONS: [&str; 4] =
     ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];

@@ -187,7 +187,11 @@ fn node_problems(cluster: &ClusterState) -> Vec<Finding> {
             let ready = conditions::find(conditions, "Ready");
             let why = ready.and_then(|ready| ready.message.as_deref()).unwrap_or("is not Ready");
             let is_unreachable = ready.is_none_or(|ready| ready.status == "Unknown");
+            let reason = ready.and_then(|ready| ready.reason.as_deref());
             let fix = match is_unreachable {
+                _ if reason == Some(skiff_api::node::NEW_KEYS_REASON) => {
+                    "run `skiff token create` here, and the command that it prints on that machine"
+                }
                 true => "start that machine; then `journalctl -u skiff-agent` there",
                 false => "run `systemctl status docker` on that machine",
             };

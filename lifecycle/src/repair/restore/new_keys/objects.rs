@@ -4,6 +4,7 @@
 //! gone. This module handles the credentials that are stored as objects, and the copies of the CA.
 
 use serde_json::Value;
+use skiff_api::node::NEW_KEYS_REASON;
 use skiff_api::untyped::{Place as _, items};
 use skiff_api::{gateway, mesh, meta};
 use skiff_apiserver::pki::revocation::storage;
@@ -15,8 +16,6 @@ use crate::access::TOKEN_PREFIX;
 
 const ROOT_CA_MAP: &str = "kube-root-ca.crt";
 const TOKEN_SECRET_TYPE: &str = "kubernetes.io/service-account-token";
-/// The node lifecycle controller evicts no pods from a node whose condition `Ready` has this reason.
-const NEW_KEYS_REASON: &str = "ClusterHasNewKeys";
 const NEW_KEYS_MESSAGE: &str = "The cluster has new keys, so the node must join again. Its pods \
      are not replaced until you delete the Node.";
 
