@@ -5,6 +5,7 @@ Ctrl-Z does, so that a fault certainly happens during the pause.
 """
 
 import signal
+import subprocess
 import time
 
 import pytest
@@ -98,3 +99,21 @@ def test_a_long_pause_fails_no_probe_and_ends_at_its_limit(lab, ledgers):
         pause_seconds = lab.event_times(pod, "unpause")[-1] - lab.event_times(pod, "pause")[-1]
         assert pause_seconds < limit_seconds + SLOWDOWN
     lab.assert_undisturbed(*pods)
+
+
+def test_a_command_that_is_frozen_while_it_starts_leaves_no_pod_paused(lab):
+    """Skiff's own commands wait for a pause. The user's `docker exec` does not, and makes Docker hang."""
+    lab.create_claim("data")
+    ledger = Ledger(lab, "writer", ["data"])
+    stop = lab.files / "stop"
+    loop = f"until [ -e {stop} ]; do docker exec {ledger.pod.container_id} true; done"
+    users = [subprocess.Popen(["sh", "-c", loop], stderr=subprocess.DEVNULL) for _ in range(3)]
+    try:
+        for _ in range(10):
+            lab.attempt_backup(lab.files / "backup")
+            wait_until_writing([ledger])
+    finally:
+        stop.touch()
+    for user in users:
+        user.wait(60 * SLOWDOWN)
+    lab.back_up(lab.files / "backup")

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::exec::{begin, ended};
 use super::{Target, grpc, http};
 use crate::env::expand;
+use crate::pause::PauseGate;
 use crate::runtime::Runtime;
 
 /// The extra time that the container runtime gets to start a probe's command and to report its
@@ -56,6 +57,7 @@ pub(super) struct PreparedProbe {
     /// The probe's `timeoutSeconds`.
     timeout: Duration,
     action: ProbeAction,
+    pause_gate: PauseGate,
 }
 
 /// The way in which a probe checks its container.
@@ -136,6 +138,7 @@ impl PreparedProbe {
             pod_ip: target.host,
             timeout: Duration::from_secs(timeout_seconds),
             action: ProbeAction::from_probe(probe, target),
+            pause_gate: target.pause_gate.clone(),
         }
     }
 
@@ -158,7 +161,8 @@ impl PreparedProbe {
     /// Runs the probe's command in the container. The probe succeeds if the command exits with
     /// code 0. If the runtime cannot run the command, the outcome is unknown.
     async fn run_command(&self, runtime: &dyn Runtime, command: &[String]) -> Outcome {
-        // Start the command.
+        // Start the command. A pause must not freeze it halfway, because Docker would then hang.
+        let blocker = self.pause_gate.block_pauses().await;
         let starting = begin(runtime, &self.container_id, command);
         let session = match timeout(RUNTIME_TIMEOUT, starting).await {
             Ok(Ok(session)) => session,
@@ -173,12 +177,18 @@ impl PreparedProbe {
         // Wait until the command exits or times out. The result is `None` after a time-out.
         let session_id = session.id.clone();
         let time_limit = self.timeout;
+        let outlasts_limit = async {
+            let has_started = runtime.exec_outlasts(&session_id, Duration::ZERO).await;
+            drop(blocker);
+            has_started?;
+            runtime.exec_outlasts(&session_id, time_limit).await
+        };
         let result = tokio::select! {
             biased;
             result = ended(runtime, session) => Some(result),
             // Only the run time of the command's own process counts towards the time-out. A child
             // process may keep the output open for longer.
-            Ok(true) = runtime.exec_outlasts(&session_id, time_limit) => None,
+            Ok(true) = outlasts_limit => None,
             // As in the kubelet, the probe also fails if its process never starts.
             () = sleep(time_limit.saturating_add(RUNTIME_TIMEOUT)) => None,
         };

@@ -232,7 +232,7 @@ impl Runtime for Docker {
     }
 
     async fn unpause(&self, id: &str) -> Result<bool> {
-        self.change_paused(id, false).await
+        self.resume(id).await
     }
 
     async fn remove(&self, id: &str) -> Result<()> {

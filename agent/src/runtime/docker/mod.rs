@@ -19,6 +19,7 @@ mod errors;
 mod exit_watch;
 mod files;
 mod follow;
+mod freezer;
 mod line_times;
 mod list;
 mod load;

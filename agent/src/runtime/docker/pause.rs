@@ -3,12 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::freezer::Freezer;
 use super::{Docker, errors::to_runtime_error};
 use crate::runtime::{Result, Runtime, RuntimeError, labels};
 
 /// The time that Docker gets to notice that a container has exited. Docker first waits up to two
 /// seconds for the container's output.
 const EXIT_NOTICE_TIME: Duration = Duration::from_secs(3);
+
+/// If Docker has not resumed a container after this time, the agent thaws the container itself.
+const UNPAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Docker {
     /// Pauses or resumes all processes of a container. Succeeds without a change if the container
@@ -49,6 +56,39 @@ impl Docker {
             Err(RuntimeError::NotFound(_)) => Ok(false),
             _ => Err(change_error),
         }
+    }
+
+    /// Resumes a container even if Docker hangs, and returns whether the container was paused.
+    ///
+    /// A pause can freeze a `docker exec` that is still starting. Docker then waits for that command
+    /// before it handles any other request for the container, so it would never resume it.
+    pub(super) async fn resume(&self, id: &str) -> Result<bool> {
+        if let Ok(Ok(was_paused)) = timeout(UNPAUSE_TIMEOUT, self.change_paused(id, false)).await {
+            return Ok(was_paused);
+        }
+        let socket = self.socket.clone();
+        let container = id.to_owned();
+        let search = tokio::task::spawn_blocking(move || Freezer::find(&socket, &container));
+        let Ok(Some(freezer)) = search.await else { return self.change_paused(id, false).await };
+        let set_frozen = |is_frozen| {
+            if let Err(error) = freezer.set_frozen(is_frozen) {
+                warn!(%error, container = id, "cannot write to the container's freezer");
+            }
+        };
+        set_frozen(false);
+
+        // The container runs again. Docker may still list it as paused, and then refuses `exec`.
+        let client = self.client().await?;
+        let inspected = client.inspect_container(id, None).await.map_err(to_runtime_error)?;
+        if inspected.state.is_none_or(|state| state.paused != Some(true)) {
+            return Ok(true);
+        }
+        // Docker resumes only a container that is really frozen, so freeze it for this moment.
+        set_frozen(true);
+        let unpaused = timeout(UNPAUSE_TIMEOUT, self.change_paused(id, false)).await;
+        set_frozen(false);
+        let late = |_| RuntimeError::Unavailable("Docker did not resume the container".into());
+        unpaused.map_err(late)?.map(|_| true)
     }
 
     pub(super) async fn list_pausable(
