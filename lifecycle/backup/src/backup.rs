@@ -321,7 +321,7 @@ fn list_volumes_only_in_old_backup(
 
 /// Lists the earlier versions of the backup `file`, oldest first. Each was kept as `FILE.TIME` when
 /// it was replaced.
-fn list_kept_backups(file: &Path) -> io::Result<BTreeSet<PathBuf>> {
+pub(crate) fn list_kept_backups(file: &Path) -> io::Result<BTreeSet<PathBuf>> {
     let file = std::path::absolute(file)?;
     let is_kept = |path: &PathBuf| {
         let time = path.extension().unwrap_or_default().as_encoded_bytes();

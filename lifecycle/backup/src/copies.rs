@@ -15,6 +15,7 @@ use skiff_apiserver::scheduled_backups::INCOMPLETE;
 use skiff_files::Access;
 
 use crate::archive::has_volumes;
+use crate::backup::list_kept_backups;
 use crate::catalog::{Catalog, namespaced_claim_name, volume_name_of_claim};
 
 /// The file in the data directory that lists the paths of manual backups as JSON, newest first.
@@ -133,13 +134,11 @@ fn recorded_paths(data_dir: &Path) -> Vec<PathBuf> {
     serde_json::from_slice(&json).unwrap_or_default()
 }
 
-/// Returns `file`, and the files beside it whose names consist of its name, a dot and a suffix.
+/// Returns `file`, and its earlier versions. Any other file with a similar name may be the backup of
+/// another cluster, or a copy whose modification time hides the age of its data.
 fn with_replaced_backups(file: &Path) -> Vec<PathBuf> {
-    let prefix = format!("{}.", file.display());
-    let entries = file.with_file_name("").read_dir().into_iter().flatten().flatten();
-    let paths = entries.map(|entry| entry.path());
-    let replaced = paths.filter(|path| path.to_string_lossy().starts_with(&prefix));
-    replaced.chain([file.to_owned()]).collect()
+    let replaced = list_kept_backups(file).unwrap_or_default();
+    replaced.into_iter().chain([file.to_owned()]).collect()
 }
 
 #[cfg(test)]
@@ -164,6 +163,7 @@ mod tests {
         std::fs::remove_file(dir.join("deleted")).unwrap();
         backup.write(&dir.join("first.20260101T000000Z")).await;
         backup.write(&dir.join("unrecorded")).await;
+        backup.write(&dir.join("first.copy")).await;
 
         let mut listed =
             Vec::from_iter(list_manual_backups(&dir).into_iter().map(|(_, path)| path));
