@@ -123,7 +123,7 @@ impl Catalog {
 
     /// Returns the UID of the namespace `kube-system`. This UID identifies the cluster, because it
     /// differs between clusters and a restore does not change it.
-    pub(crate) fn cluster_id(&self) -> Option<String> {
+    pub fn cluster_id(&self) -> Option<String> {
         self.namespaces.iter().find(|namespace| namespace.name_any() == "kube-system")?.uid()
     }
 

@@ -1,14 +1,16 @@
 //! `skiff restore --volume` without a file: restores claims from the newest good backup on this
 //! machine that has them all.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::ArgMatches;
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Namespace;
 use skiff_backup::Catalog;
 use skiff_backup::claim::{self, Request};
+use skiff_client::Api;
 
 use super::backup::terminal_messages;
 use super::check::fetch_reports;
@@ -49,9 +51,13 @@ pub(crate) async fn restore_claims(flags: &ArgMatches) -> anyhow::Result<()> {
     check_choice(&backup, &request, now)?;
 
     let file = backup.path.display();
+    let catalog = Catalog::open(&backup.path).with_context(|| format!("cannot read {file}"))?;
+    let system_namespace = Api::<Namespace>::all(client.clone()).get("kube-system").await?;
+    let cluster_id = system_namespace.metadata.uid;
+    check_same_cluster(&backup.path, catalog.cluster_id().as_deref(), cluster_id.as_deref())?;
+
     let age = format_time_between(backup.time, now);
     (messages.say)(&format!("using the backup {file}, which is {age} old"));
-    let catalog = Catalog::open(&backup.path).with_context(|| format!("cannot read {file}"))?;
     restore_volume::restore_claims(&client, &catalog, &backup.path, &dir, &request).await
 }
 
@@ -72,9 +78,32 @@ fn check_choice(backup: &BackupFile, request: &Request, now: Timestamp) -> anyho
     Ok(())
 }
 
+/// Fails if the backup `file` is from another cluster. Two clusters can write their manual backups
+/// to the same path, and their claims can have the same names.
+fn check_same_cluster(
+    file: &Path,
+    saved_id: Option<&str>,
+    cluster_id: Option<&str>,
+) -> anyhow::Result<()> {
+    ensure!(
+        saved_id == cluster_id,
+        "{} is a backup of another cluster, so nothing was changed; name the backup file that you \
+         want to restore, for example one that `skiff status` lists",
+        file.display()
+    );
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_backup_of_another_cluster_is_used_only_if_the_user_names_it() {
+        let file = Path::new("/b/x.tar");
+        assert!(check_same_cluster(file, Some("shop"), Some("shop")).is_ok());
+        assert!(check_same_cluster(file, Some("staging"), Some("shop")).is_err());
+    }
 
     #[test]
     fn an_old_backup_replaces_files_only_if_the_user_names_it() {
