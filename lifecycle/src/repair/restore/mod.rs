@@ -14,7 +14,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use skiff_advice::quote;
 use skiff_apiserver::pki;
-use skiff_apiserver::recovery::{RecoveryKey, retired};
+use skiff_apiserver::recovery::{RecoveryKey, TAKE_AWAY_FILE, retired};
 use skiff_files::room::Thresholds;
 use skiff_ip::Family;
 use skiff_store::{Contents, Revision, Snapshot, StoreConfig, StoreError, Write};
@@ -306,6 +306,12 @@ impl Restore {
                  were stolen, repeat the restore with --new-keys"
                     .to_owned(),
             ));
+        }
+        // Stop offering the key of the replaced cluster, because that key opens no new backup. The
+        // directory `former` has a copy of the file.
+        let offered_file = data_dir.join(TAKE_AWAY_FILE);
+        if replaces && RecoveryKey::read(&offered_file).is_ok_and(|offered| offered != *key) {
+            disk::remove_durably(&offered_file)?;
         }
         match RecoveryKey::of_master(data_dir) {
             Ok(Some(present_key)) if present_key != *key && !replaces => Ok(Some(format!(

@@ -252,3 +252,22 @@ async fn a_store_that_has_lost_only_its_keys_comes_back() {
     restore(&backup, dir, Some(copy.path()), true).await.unwrap();
     assert_eq!(fs::read(keys.join("sa.key")).unwrap(), b"whole-----");
 }
+
+#[tokio::test]
+async fn the_recovery_key_of_a_replaced_cluster_is_not_offered() {
+    let data = data_dir_with_backup("own").await;
+    let dir = data.path();
+    let offered_file = dir.join(TAKE_AWAY_FILE);
+    let offered_key = RecoveryKey::create(&offered_file).unwrap();
+    let other_key = RecoveryKey::create(&dir.join("other.key")).unwrap();
+    let mut restore = Restore::open(&dir.join("backup"), KeySource::Own, dir).await.unwrap();
+    for (name, backup_key, changes_cluster, is_offered) in [
+        ("the offered key opens the backup", &offered_key, true, true),
+        ("an older backup of the same cluster", &other_key, false, true),
+        ("a backup of another cluster", &other_key, true, false),
+    ] {
+        restore.source.recovery_key = Some(backup_key.clone());
+        restore.restore_recovery_key(dir, changes_cluster).unwrap();
+        assert_eq!(offered_file.exists(), is_offered, "{name}");
+    }
+}
