@@ -2,6 +2,8 @@
 //! together with the libraries of all other tests. `make demo` and `make test` get the binaries in
 //! this way.
 
+mod releases;
+
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::process::{Command, Output};

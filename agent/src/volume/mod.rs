@@ -42,6 +42,8 @@ mod ownership;
 pub mod payload;
 pub mod persistent;
 mod record;
+#[cfg(test)]
+mod release_tests;
 pub(crate) mod rescue;
 pub mod shared;
 mod subpath;
