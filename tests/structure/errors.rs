@@ -3,7 +3,7 @@
 
 /// The current number of `Result` types with a string error. Most of them are part of a released
 /// signature, or parse a flag for clap.
-const STRING_ERRORS: usize = 149;
+const STRING_ERRORS: usize = 146;
 
 #[test]
 fn string_errors_do_not_grow() {

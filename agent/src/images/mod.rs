@@ -502,7 +502,7 @@ impl Images {
     async fn load_first_offer(
         &self,
         name: &str,
-        mut offers: BoxStream<'_, Result<Offer, String>>,
+        mut offers: BoxStream<'_, anyhow::Result<Offer>>,
         image_to_keep: Option<&Image>,
         errors: &mut Vec<String>,
     ) -> Option<(Image, String, Access)> {
@@ -510,7 +510,7 @@ impl Images {
             let offer = match offers.next().await? {
                 Ok(offer) => offer,
                 Err(peer_error) => {
-                    errors.push(peer_error);
+                    errors.push(peer_error.to_string());
                     continue;
                 }
             };

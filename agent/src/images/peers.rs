@@ -20,7 +20,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -97,11 +97,11 @@ pub trait Peers: Send + Sync {
     /// - A node's status says that the node has the image, but the node is unreachable.
     /// - A node refuses to send the image, because the pod's pull secrets (`pod`) give no access to
     ///   it.
-    async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, Result<Offer, String>>;
+    async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, anyhow::Result<Offer>>;
 
     /// Like [`Self::offers`], but only from the nodes on which `name` is an own image. The stream
     /// is empty if no node is known to have one.
-    async fn own_offers(&self, _name: &str) -> BoxStream<'_, Result<Offer, String>> {
+    async fn own_offers(&self, _name: &str) -> BoxStream<'_, anyhow::Result<Offer>> {
         Box::pin(futures::stream::empty())
     }
 }
@@ -179,7 +179,7 @@ impl ClusterPeers {
         candidates: Vec<CandidateNode>,
         name: &str,
         pod: &Access,
-    ) -> BoxStream<'_, Result<Offer, String>> {
+    ) -> BoxStream<'_, anyhow::Result<Offer>> {
         let wanted = Arc::new((name.to_owned(), pod.to_string()));
         let offers = futures::stream::iter(candidates).filter_map(move |candidate| {
             let wanted = wanted.clone();
@@ -191,11 +191,11 @@ impl ClusterPeers {
                 };
                 match offer.await {
                     Ok(offer) => offer.map(Ok),
-                    Err(error) if error.is::<ImageAccessDenied>() => Some(Err(format!(
+                    Err(error) if error.is::<ImageAccessDenied>() => Some(Err(anyhow!(
                         "node {} refuses to send the image: {error}",
                         candidate.node
                     ))),
-                    Err(error) if candidate.lists_image => Some(Err(format!(
+                    Err(error) if candidate.lists_image => Some(Err(anyhow!(
                         "node {} has the image, but cannot be asked for it: {error:#}",
                         candidate.node
                     ))),
@@ -216,12 +216,12 @@ impl ClusterPeers {
 
 #[async_trait]
 impl Peers for ClusterPeers {
-    async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, Result<Offer, String>> {
+    async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, anyhow::Result<Offer>> {
         let candidates = self.candidates(name).await;
         self.request_from(candidates, name, pod)
     }
 
-    async fn own_offers(&self, name: &str) -> BoxStream<'_, Result<Offer, String>> {
+    async fn own_offers(&self, name: &str) -> BoxStream<'_, anyhow::Result<Offer>> {
         // The pull must not depend on the masters, because static pods start without them.
         let candidates = tokio::time::timeout(QUESTION_TIMEOUT, self.candidates(name)).await;
         let candidates = candidates.unwrap_or_default();
@@ -405,7 +405,7 @@ pub struct Alone;
 
 #[async_trait]
 impl Peers for Alone {
-    async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, Result<Offer, String>> {
+    async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, anyhow::Result<Offer>> {
         Box::pin(futures::stream::empty())
     }
 }

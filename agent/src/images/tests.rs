@@ -21,12 +21,12 @@ enum PeerBehaviour {
 
 #[async_trait::async_trait]
 impl Peers for ScriptedPeers {
-    async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, Result<Offer, String>> {
+    async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, anyhow::Result<Offer>> {
         let offers = self.0.iter().map(|(node, behaviour)| {
             let begin = Ok(bytes::Bytes::from_static(b"\0"));
             let broken = Err(RuntimeError::Refused("cable cut".into()));
             let tar: Tar = match behaviour {
-                PeerBehaviour::Refuse => return Err(format!("node {node} is not ready")),
+                PeerBehaviour::Refuse => anyhow::bail!("node {node} is not ready"),
                 PeerBehaviour::BreakOff => Box::pin(stream::iter([begin, broken])),
                 PeerBehaviour::GoSilent => Box::pin(stream::iter([begin]).chain(stream::pending())),
                 PeerBehaviour::SendAnother => image_archive("b:1"),
@@ -92,11 +92,11 @@ async fn the_own_image_of_another_node_wins_against_the_registry() {
     struct Builders(ScriptedPeers);
     #[async_trait::async_trait]
     impl Peers for Builders {
-        async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, Result<Offer, String>> {
+        async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, anyhow::Result<Offer>> {
             self.0.offers(name, pod).await
         }
 
-        async fn own_offers(&self, name: &str) -> BoxStream<'_, Result<Offer, String>> {
+        async fn own_offers(&self, name: &str) -> BoxStream<'_, anyhow::Result<Offer>> {
             self.0.offers(name, &Access::Everybody).await
         }
     }
@@ -164,12 +164,12 @@ async fn any_copy_replaces_the_own_image_of_a_node_that_is_down() {
     struct BuilderIsDown(ScriptedPeers);
     #[async_trait::async_trait]
     impl Peers for BuilderIsDown {
-        async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, Result<Offer, String>> {
+        async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, anyhow::Result<Offer>> {
             self.0.offers(name, pod).await
         }
 
-        async fn own_offers(&self, _: &str) -> BoxStream<'_, Result<Offer, String>> {
-            Box::pin(stream::iter([Err("node builder is not ready".to_owned())]))
+        async fn own_offers(&self, _: &str) -> BoxStream<'_, anyhow::Result<Offer>> {
+            Box::pin(stream::iter([Err(anyhow::anyhow!("node builder is not ready"))]))
         }
     }
     let fake = Arc::new(FakeRuntime::new());
@@ -310,7 +310,7 @@ async fn an_interrupted_pull_does_not_withhold_the_users_image() {
     struct UnresponsivePeers;
     #[async_trait::async_trait]
     impl Peers for UnresponsivePeers {
-        async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, Result<Offer, String>> {
+        async fn offers(&self, _: &str, _: &Access) -> BoxStream<'_, anyhow::Result<Offer>> {
             Box::pin(stream::pending())
         }
     }

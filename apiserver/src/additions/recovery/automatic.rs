@@ -175,6 +175,8 @@ fn read_shared_key(store: &Store) -> Option<RecoveryKey> {
 
 #[cfg(test)]
 mod tests {
+    use skiff_test_needs::scaled;
+
     use super::*;
 
     #[tokio::test]
@@ -233,7 +235,7 @@ mod tests {
         tokio::select! {
             biased;
             () = follow_shared_key(&store, second) => panic!("the store is still open"),
-            waited = tokio::time::timeout(Duration::from_secs(60), back_up_and_wait) => {
+            waited = tokio::time::timeout(scaled(Duration::from_secs(60)), back_up_and_wait) => {
                 waited.unwrap();
             }
         }

@@ -56,7 +56,7 @@ fn the_archive_shows_the_tree_of_the_last_round() {
     for change in [
         "echo more >> tool",
         "seq 400000 > tool",
-        ": > d/*/hard",
+        "truncate -s 0 d/*/hard",
         "echo x | dd of=sparse conv=notrunc status=none",
         "cp -p tool copy; echo c > tool; touch -r copy tool; rm copy",
         "chmod 600 tool",
