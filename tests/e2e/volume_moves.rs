@@ -521,7 +521,9 @@ fn the_advice_for_a_deleted_claim_spares_the_claims_of_other_replicas() {
 
     step("the advice for a user without a backup brings both claims back");
     let patch = advice.split('`').find(|part| part.contains("skiffctl patch")).unwrap();
-    lab.exec("master-1", &["sh", "-ec", patch]).ok();
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", patch]);
+    run(shell, None).ok();
     lab.kubectl_line("scale statefulset db --replicas 2").ok();
     for pod in ["db-0", "db-1"] {
         lab.wait("the files", LIMIT, &["exec", pod, "--", "cat", "/data/file"], |text| {

@@ -28,7 +28,7 @@ TIMEOUT_SECONDS = 300
 WAIT_SECONDS = 120
 # The time in which the controllers of the release react to the last change.
 SETTLE_SECONDS = 10
-# This release stores CRDs, but serves no custom resources.
+# This release cannot create CRDs.
 WITHOUT_CUSTOM_RESOURCES = "defd02e"
 # These releases keep the emptyDir volumes of finished pods.
 KEEP_SCRATCH_FILES = ("defd02e", "6608394")
@@ -86,7 +86,12 @@ def wait(what: str, condition: Callable[[], bool]) -> None:
 def create_objects(lab: Lab, commit: str) -> None:
     lab.kubectl("create", "namespace", "shop")
     wait("a default account", lambda: bool(lab.get("/api/v1/namespaces/shop/serviceaccounts")["items"]))
-    lab.kubectl("create", "--validate=false", "-n", "shop", "-f", str(HERE / "objects.yaml"))
+    documents = (HERE / "objects.yaml").read_text().split("\n---\n")
+    if commit == WITHOUT_CUSTOM_RESOURCES:
+        documents = [document for document in documents if "kind: CustomResourceDefinition" not in document]
+    objects = lab.work / "objects.yaml"
+    objects.write_text("\n---\n".join(documents))
+    lab.kubectl("create", "--validate=false", "-n", "shop", "-f", str(objects))
     if commit != WITHOUT_CUSTOM_RESOURCES:
         wait("the CRD's API", lambda: "example.com" in lab.kubectl("api-versions"))
         widget = {
