@@ -60,7 +60,7 @@ fn the_archive_shows_the_tree_of_the_last_round() {
         "echo x | dd of=sparse conv=notrunc status=none",
         "cp -p tool copy; echo c > tool; touch -r copy tool; rm copy",
         "chmod 600 tool",
-        "rm -r d/*/0*",
+        "rm d/*/0*/big; rmdir d/*/0*",
         "mv d/*/0* moved",
         "mv d/*/hard empty; mv empty d/renamed",
         "rm tool; mkdir tool; rmdir empty; echo e > empty",
@@ -73,7 +73,7 @@ fn the_archive_shows_the_tree_of_the_last_round() {
         scene.run(change);
         assert!(scene.copy(Round::paused(&|| Ok(()))).unwrap(), "{change}");
         let expected = list(&scene.tree);
-        scene.run("rm -r ./*");
+        scene.run("find . -type f -exec truncate -s 1 {} +; mkdir later");
         assert_eq!(list(&scene.unpack().unwrap()), expected, "{change}");
     }
 }
