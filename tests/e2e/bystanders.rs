@@ -21,7 +21,7 @@ fn run_pod(lab: &Lab, name: &str, script: &str) {
     let container = json!({"name": "c", "image": "skiff-example/busybox:latest",
         "imagePullPolicy": "Never", "command": ["sh", "-c", script]});
     lab.apply(&[json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {
-        "restartPolicy": "Never", "terminationGracePeriodSeconds": 3, "containers": [container]}})]);
+        "restartPolicy": "Never", "terminationGracePeriodSeconds": 6, "containers": [container]}})]);
 }
 
 /// Repeats the `kubectl` command `line` until its output contains `part`.
@@ -67,7 +67,7 @@ fn copies_and_reused_addresses_are_not_the_pods() {
     let current_container_id =
         || status("web", "containerStatuses[0].containerID").replace("docker://", "");
     let container_id = current_container_id();
-    assert_eq!(inspect(&container_id, "{{.Config.StopTimeout}}").trim(), "3");
+    assert_eq!(inspect(&container_id, "{{.Config.StopTimeout}}").trim(), "6");
 
     step("a renamed container still belongs to the pod, but a copy from `docker commit` does not");
     let copy = UserContainerAndImage(format!("copy-{}", &container_id[..12]));
