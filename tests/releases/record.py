@@ -7,6 +7,7 @@ The release runs in a temporary lab, whose machines have their own network names
 README.md describes the archive.
 """
 
+import base64
 import json
 import os
 import shutil
@@ -129,8 +130,16 @@ def is_recorded(resource: str, item: Object) -> bool:
     return (
         resource in ("nodes", "persistentvolumes")
         or metadata.get("namespace", metadata["name"]) in ("shop", "student", "widgets.example.com")
-        or item.get("type") == "bootstrap.kubernetes.io/token"
+        or is_lasting_token(item)
     )
+
+
+def is_lasting_token(item: Object) -> bool:
+    """The lab's own join token expires soon, and a master then deletes it. The recorded token lasts a century."""
+    if item.get("type") != "bootstrap.kubernetes.io/token":
+        return False
+    expiry_year = int(base64.b64decode(item["data"]["expiration"])[:4])
+    return expiry_year > time.gmtime().tm_year + 50
 
 
 def read_objects(lab: Lab) -> dict[str, list[Object]]:
