@@ -3,8 +3,10 @@
 //! The masters agree on one key through an encrypted entry of the store. Backups leave that entry
 //! out. A master's own copy of the key has one of two origins:
 //!
-//! - The user has set it with a command. The master then uses that key, and offers it to the others.
-//! - The copy is *automatic*. The master then follows the key in the store.
+//! - The user has set it with `skiff key recovery`. The master then uses that key, and offers it to
+//!   the others.
+//! - The copy is *automatic*, which includes the key that a restore has saved. The master then
+//!   follows the key in the store.
 //!
 //! A restored store lacks the entry. So every master keeps a copy of the key, and stores the key
 //! again when it starts. Otherwise a master without a copy would create a second key.
@@ -44,6 +46,14 @@ pub fn file_to_take_away(data_dir: &Path) -> Option<PathBuf> {
     Some(data_dir.join(TAKE_AWAY_FILE)).filter(|file| file.exists())
 }
 
+impl RecoveryKey {
+    /// Saves this key as the automatic copy of the master in `data_dir`. The master uses the key
+    /// until the store has another key.
+    pub fn save_as_automatic(&self, data_dir: &Path) -> Result<(), RecoveryError> {
+        self.write_in_data_dir(data_dir, KEY_FILE, AUTOMATIC_COMMENT)
+    }
+}
+
 /// Keeps the master's copy of the key and the key in the store in agreement, until the store
 /// closes. This creates no key, and writes to the store only if the store has no key.
 pub(crate) async fn follow_shared_key(store: &Store, data_dir: &Path) {
@@ -74,7 +84,7 @@ pub(super) async fn ensure_key(
 ) -> Result<RecoveryKey, RecoveryError> {
     let Some(key) = share_existing_key(store, data_dir).await? else {
         let key = create_key(store, data_dir).await?;
-        key.write_in_data_dir(data_dir, KEY_FILE, AUTOMATIC_COMMENT)?;
+        key.save_as_automatic(data_dir)?;
         return Ok(key);
     };
     let has_other_shared_key = read_shared_key(store).is_some_and(|shared_key| shared_key != key);
@@ -101,7 +111,7 @@ async fn share_existing_key(
         return Ok(own_key);
     }
     if own_key.as_ref() != Some(&shared_key) {
-        shared_key.write_in_data_dir(data_dir, KEY_FILE, AUTOMATIC_COMMENT)?;
+        shared_key.save_as_automatic(data_dir)?;
     }
     Ok(Some(shared_key))
 }
@@ -207,18 +217,24 @@ mod tests {
         let [restored, joined] = [dirs[0].path(), dirs[1].path()];
         assert!(share_existing_key(&store, joined).await.unwrap().is_none());
         let key = RecoveryKey([1; 32]);
-        key.save(restored).unwrap();
+        key.save_as_automatic(restored).unwrap();
         share_existing_key(&store, restored).await.unwrap();
         assert!(ensure_key(&store, joined).await.unwrap() == key);
         assert!(file_to_take_away(joined).is_none());
 
-        // Further starts write nothing, even if the user has given the masters different keys.
-        RecoveryKey([2; 32]).save(joined).unwrap();
+        // Further starts write nothing, even if the masters have different keys.
+        let replacement = RecoveryKey([2; 32]);
+        replacement.save(joined).unwrap();
         let revision = store.revision();
         for dir in [restored, joined] {
             share_existing_key(&store, dir).await.unwrap();
         }
         assert_eq!(store.revision(), revision);
+
+        // The restored master adopts the key that the user has set on the other master.
+        for dir in [joined, restored] {
+            assert!(ensure_key(&store, dir).await.unwrap() == replacement);
+        }
     }
 
     #[tokio::test]

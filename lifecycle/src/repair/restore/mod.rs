@@ -314,12 +314,15 @@ impl Restore {
             disk::remove_durably(&offered_file)?;
         }
         match RecoveryKey::of_master(data_dir) {
-            Ok(Some(present_key)) if present_key != *key && !replaces => Ok(Some(format!(
+            Ok(Some(present_key)) if present_key == *key => Ok(None),
+            Ok(Some(present_key)) if !replaces => Ok(Some(format!(
                 "new backups need this master's recovery key {}, not {}",
                 present_key.id(),
                 key.id()
             ))),
-            _ => Ok(key.save(data_dir).map(|()| None)?),
+            // The user has only opened a backup with this key. So the master must still adopt a key
+            // that the user later sets on another master.
+            _ => Ok(key.save_as_automatic(data_dir).map(|()| None)?),
         }
     }
 

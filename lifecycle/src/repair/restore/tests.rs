@@ -271,3 +271,20 @@ async fn the_recovery_key_of_a_replaced_cluster_is_not_offered() {
         assert_eq!(offered_file.exists(), is_offered, "{name}");
     }
 }
+
+#[tokio::test]
+async fn a_restore_does_not_make_its_key_the_users_choice() {
+    let data = data_dir_with_backup("own").await;
+    let dir = data.path();
+    let key = RecoveryKey::create(&dir.join("given.key")).unwrap();
+    let mut restore = Restore::open(&dir.join("backup"), KeySource::Own, dir).await.unwrap();
+    restore.source.recovery_key = Some(key.clone());
+    restore.restore_recovery_key(dir, true).unwrap();
+    assert!(RecoveryKey::of_master(dir).unwrap().as_ref() == Some(&key));
+    assert!(skiff_apiserver::recovery::is_automatic(dir));
+
+    // A key that the user has set on this master stays the user's choice.
+    key.save(dir).unwrap();
+    restore.restore_recovery_key(dir, true).unwrap();
+    assert!(!skiff_apiserver::recovery::is_automatic(dir));
+}

@@ -51,7 +51,7 @@ impl Paths {
     }
 
     /// Returns whether Skiff knows the path of the file that gave the user the recovery key `key`.
-    /// The path is unknown if the key was set by an earlier release of Skiff, or by a restore.
+    /// The path is unknown if the key was set by an earlier release of Skiff.
     pub(super) fn is_key_file_path_known(&self, key: &RecoveryKey) -> bool {
         self.key == key.id()
     }
