@@ -186,6 +186,19 @@ mod tests {
     }
 
     #[test]
+    fn the_package_keeps_the_recovery_key_that_the_user_has_not_taken_away() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in [LOCK_FILE, "recovery.key", "recovery-take-away.key"] {
+            fs::write(dir.path().join(name), name).unwrap();
+        }
+        purge_with_postrm(dir.path());
+        let left = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
+        let contents = Vec::from_iter(left.map(|file| fs::read_to_string(file).unwrap()));
+        assert_eq!(contents, ["recovery-take-away.key"]);
+        assert!(entries(dir.path()).unwrap().is_empty());
+    }
+
+    #[test]
     fn only_skiffs_files_are_removed() {
         let skiff_files =
             [LOCK_FILE, POD, "pki/ca.key", "pki/ca.key.17.new", "agent/pki/identity.json"];

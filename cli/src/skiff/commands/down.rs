@@ -11,6 +11,7 @@ use skiff_advice::{LAB_DIR, quote};
 use skiff_agent::NetworkUser;
 use skiff_api::untyped::items;
 use skiff_apiserver::pki::kubeconfig;
+use skiff_apiserver::recovery;
 use skiff_files::data_dir::{self, LOCK_FILE};
 use skiff_lifecycle::repair::{self, Master};
 
@@ -281,6 +282,7 @@ fn purge_data_dir(dir: &Path) -> anyhow::Result<ClusterDataAfterTeardown> {
     if has_data {
         let _locked = preflight::LockedDataDir::create_and_lock(dir)?;
         keep_kubeconfig_of_other_clusters(dir)?;
+        keep_recovery_key(dir)?;
         let claims = skiff_agent::volume::claims::on_disk(dir);
         if !claims.is_empty() {
             eprintln!("skiff: erasing the volumes of {}", claims.join(", "));
@@ -341,6 +343,22 @@ pub(crate) fn keep_kubeconfig_of_other_clusters(dir: &Path) -> anyhow::Result<()
     Ok(())
 }
 
+/// Renames a recovery key that the user has not taken away, so that it survives a purge. Skiff
+/// cannot know all copies of its backups, and this file may be their only key. The new name also
+/// keeps the next cluster in `dir` from adopting the key.
+fn keep_recovery_key(dir: &Path) -> anyhow::Result<()> {
+    let Some(path) = recovery::file_to_take_away(dir) else { return Ok(()) };
+    let new_path = dir.join(format!("kept-{}.key", skiff_clock::now().as_millisecond()));
+    skiff_files::rename(&path, &new_path)
+        .with_context(|| format!("cannot rename {} to keep it", path.display()))?;
+    eprintln!(
+        "skiff: the recovery key is now in {}, because backups in other places need it; if you \
+         have no such backups, delete the file",
+        new_path.display()
+    );
+    Ok(())
+}
+
 /// Tells the user if the store in `dir` still exists after a purge. Returns true in that case.
 pub(crate) fn warn_if_store_survived_purge(dir: &Path) -> bool {
     let is_kept = data_dir::holds_store(dir);
@@ -359,6 +377,22 @@ pub(crate) fn warn_if_store_survived_purge(dir: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_purge_keeps_the_recovery_key_that_the_user_has_not_taken_away() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        std::fs::write(dir.join(LOCK_FILE), "").unwrap();
+        let key = recovery::RecoveryKey::create(&dir.join(recovery::TAKE_AWAY_FILE)).unwrap();
+        key.save(dir).unwrap();
+        for _ in 0..2 {
+            purge_data_dir(dir).unwrap();
+        }
+        let left = Vec::from_iter(dir.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        assert_eq!(left.len(), 1, "{left:?}");
+        assert!(recovery::RecoveryKey::read(&left[0]).unwrap() == key);
+        assert!(recovery::file_to_take_away(dir).is_none());
+    }
 
     #[test]
     fn the_summary_tells_the_outcomes_apart() {
