@@ -4,23 +4,24 @@
 //! excluded, or on a node that is switched off. Its last copy is then in an older generation. That
 //! generation is [trimmed](crate::trim), so that it does not also keep all the other volumes.
 //! The module `retention` adds the few volumes that stay although they have newer copies.
+//!
+//! A backup that cannot be read stays unchanged, because the error may be temporary.
 
 use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use anyhow::ensure;
 use kube::ResourceExt;
 use skiff_api::restore::is_leap;
 use skiff_files::backups::is_read_by_restore;
 use skiff_files::room::Thresholds;
 use tracing::{info, warn};
 
-use crate::archive::{Archive, proc_fd_path};
 use crate::catalog::Catalog;
-use crate::retention::{LARGER_COPY_LIFETIME, NewerCopies};
+use crate::retention::{LARGER_COPY_LIFETIME, NewerCopies, name_of_claim};
 use crate::trim::trim_backup;
-use crate::volumes;
 
 /// The settings for one round of deleting old backups.
 pub(crate) struct OldBackupPruner<'a> {
@@ -87,55 +88,39 @@ impl OldBackupPruner<'_> {
         for (position, mut path) in std::mem::take(files).into_iter().enumerate() {
             // Ask before opening the catalog, because an open catalog counts as a restore.
             let stays_whole = position < whole || is_read_by_restore(&path, self.data_dir);
-            let catalog = Catalog::open(&path).ok();
-
-            let known = catalog.iter().flat_map(|catalog| &catalog.volumes);
-            let mut vanished_volumes: Vec<String> = known.map(ResourceExt::name_any).collect();
-            vanished_volumes.retain(|volume| !self.existing.contains(volume));
-
-            // Decide which volumes that no longer exist still need a copy. If a recent backup lists
-            // such a volume, keep its last copy, so that the user has time to notice a deletion by
-            // mistake.
-            //
-            // If the volume vanished because the cluster was restored to an earlier state, keep its
-            // last copy forever. Also keep the backup from just before that restore, because its
-            // API objects are the only record of the vanished volume.
-            let precedes_restore =
-                restores.was_cluster_restored_after_backup(&path, catalog.as_ref());
-            let records_dropped_volumes = precedes_restore && !vanished_volumes.is_empty();
             let is_recent = position < whole || age(&path) < normal_lifetime;
-            if is_recent || precedes_restore {
-                unsaved.extend(vanished_volumes);
-            }
-
-            let last_copies =
-                match self.find_last_copies_of_volumes(&path, catalog.as_ref(), &mut unsaved) {
-                    Ok(last_copies) => last_copies,
-                    Err(error) => {
-                        warn!(
-                            %error,
-                            file = %path.display(),
-                            "cannot read an old backup, so it is not deleted"
-                        );
-                        files.push(path);
-                        continue;
-                    }
-                };
-
-            let mut kept = last_copies.clone();
-            let mut larger_copies = BTreeSet::new();
-            if let Some(catalog) = &catalog {
-                if age(&path) < larger_copy_lifetime {
-                    larger_copies = newer_copies.find_larger_copies(catalog);
+            let read = open_whole_catalog(&path).and_then(|catalog| {
+                let records_dropped_volumes = self.add_vanished_volumes(
+                    &path,
+                    &catalog,
+                    is_recent,
+                    &mut restores,
+                    &mut unsaved,
+                );
+                let last_copies =
+                    self.find_last_copies_of_volumes(&path, &catalog, &mut unsaved)?;
+                Ok((catalog, records_dropped_volumes, last_copies))
+            });
+            let (catalog, records_dropped_volumes, last_copies) = match read {
+                Ok(read) => read,
+                Err(error) => {
+                    let note = format!("{} cannot be read: {error:#}", path.display());
+                    warn!("an old backup is kept: {note}");
+                    notes.push(note);
+                    files.push(path);
+                    // This backup may be the reason to keep the copies of vanished volumes.
+                    restores.assume_restore();
+                    continue;
                 }
-                kept.extend(newer_copies.find_related_copies(
-                    catalog,
-                    &last_copies,
-                    &larger_copies,
-                ));
-                kept.extend(larger_copies.iter().cloned());
-                newer_copies.record(catalog, (!stays_whole).then_some(&kept));
+            };
+
+            let mut larger_copies = BTreeSet::new();
+            if age(&path) < larger_copy_lifetime {
+                larger_copies = newer_copies.find_larger_copies(&catalog);
             }
+            let mut kept = &last_copies | &larger_copies;
+            kept.extend(newer_copies.find_related_copies(&catalog, &last_copies, &larger_copies));
+            newer_copies.record(&catalog, (!stays_whole).then_some(&kept));
 
             if stays_whole {
                 files.push(path);
@@ -152,8 +137,7 @@ impl OldBackupPruner<'_> {
                          longer needed"
                     );
                 }
-                let note =
-                    explain_kept_backup(&path, catalog.as_ref(), &last_copies, &larger_copies);
+                let note = explain_kept_backup(&path, &catalog, &last_copies, &larger_copies);
                 info!("an old backup is kept: {note}");
                 notes.push(note);
                 files.push(path);
@@ -162,41 +146,72 @@ impl OldBackupPruner<'_> {
         notes
     }
 
+    /// Adds the volumes to `unsaved` that no longer exist, but still need a copy. Returns whether
+    /// the backup at `path` must stay, because its API objects are the only record of such volumes.
+    ///
+    /// If a recent backup lists a vanished volume, its last copy stays, so that the user has time
+    /// to notice a deletion by mistake. If the volume vanished because the cluster was restored to
+    /// an earlier state, its last copy stays forever. So does the last backup before that restore.
+    fn add_vanished_volumes(
+        &self,
+        path: &Path,
+        catalog: &Catalog,
+        is_recent: bool,
+        restores: &mut ClusterRestoreDetector,
+        unsaved: &mut HashSet<String>,
+    ) -> bool {
+        let mut vanished = Vec::from_iter(catalog.volumes.iter().map(ResourceExt::name_any));
+        vanished.retain(|volume| !self.existing.contains(volume));
+        let precedes_restore = restores.was_cluster_restored_after_backup(path, catalog.revision);
+        let records_dropped_volumes = precedes_restore && !vanished.is_empty();
+        if is_recent || precedes_restore {
+            unsaved.extend(vanished);
+        }
+        records_dropped_volumes
+    }
+
     /// Finds the volumes whose newest copy is in the backup at `path`. `unsaved` lists the volumes
     /// that no newer backup contains. A copy counts only if it is intact and not empty. The volumes
     /// that are found are removed from `unsaved`.
     fn find_last_copies_of_volumes(
         &self,
         path: &Path,
-        catalog: Option<&Catalog>,
+        catalog: &Catalog,
         unsaved: &mut HashSet<String>,
     ) -> io::Result<BTreeSet<String>> {
-        let archive = Archive::open(path)?;
+        let archive = &catalog.archive;
         let mut last_copies = BTreeSet::new();
         for volume in archive.volumes.keys() {
             // Check whether the volume's name or its claim's name still needs a copy. A restored
             // claim gets a new volume with another name. The old volume's copy is still a backup of
             // that claim.
-            let claim = volume_name_for_restore_command(volume, catalog);
+            let claim = name_of_claim(catalog, volume);
             if !unsaved.contains(volume) && !unsaved.contains(&claim) {
                 continue;
             }
             let Some(member) = archive.non_empty_archive_of(volume) else { continue };
-            let is_intact = self.verified == Some(path) || member.verify_checksum(&|_| {}).is_ok();
-            if !is_intact {
+            if self.verified != Some(path)
+                && let Err(error) = member.verify_checksum(&|_| {})
+            {
+                // An error of the disk does not show that the copy is damaged.
+                if error.raw_os_error().is_some() {
+                    return Err(error);
+                }
                 continue;
             }
             last_copies.insert(volume.clone());
-            // Record that the volume has a copy, but only if this backup's API objects can be read.
-            // No command can restore from a backup with damaged objects, so in that case an older
-            // copy must be kept too.
-            if catalog.is_some() {
-                unsaved.remove(volume);
-                unsaved.remove(&claim);
-            }
+            unsaved.remove(volume);
+            unsaved.remove(&claim);
         }
         Ok(last_copies)
     }
+}
+
+/// Opens the backup at `path`. Fails if the catalog may lack one of the backup's volumes.
+fn open_whole_catalog(path: &Path) -> anyhow::Result<Catalog> {
+    let catalog = Catalog::open(path)?;
+    ensure!(!catalog.archive.has_gap, "the header of a volume is unreadable");
+    Ok(catalog)
 }
 
 /// Detects whether the cluster was restored between two consecutive backups. The backups must be
@@ -215,16 +230,14 @@ impl ClusterRestoreDetector {
         Self { later_revision, later_time: SystemTime::now() }
     }
 
+    /// Makes the next backup count as the last backup before a restore.
+    fn assume_restore(&mut self) {
+        self.later_revision = u64::MAX;
+    }
+
     /// Whether the cluster was restored between the backup at `path` and the next newer backup.
     /// Call this for each backup in turn, from the newest to the oldest.
-    fn was_cluster_restored_after_backup(
-        &mut self,
-        path: &Path,
-        catalog: Option<&Catalog>,
-    ) -> bool {
-        let objects = catalog.map(|catalog| proc_fd_path(&catalog.objects));
-        let contents = objects.and_then(|objects| skiff_store::inspect(&objects).ok());
-        let revision = contents.map_or(self.later_revision, |contents| contents.revision.0);
+    fn was_cluster_restored_after_backup(&mut self, path: &Path, revision: u64) -> bool {
         let time = path.metadata().and_then(|file| file.modified()).unwrap_or(self.later_time);
 
         let revisions_between = self.later_revision.saturating_sub(revision);
@@ -241,22 +254,15 @@ fn age(path: &Path) -> Duration {
     written.ok().and_then(|time| time.elapsed().ok()).unwrap_or_default()
 }
 
-/// Returns the name that `skiff restore --volume` takes for a volume in this backup:
-/// `NAMESPACE/CLAIM` or `pv/NAME`.
-fn volume_name_for_restore_command(volume: &str, catalog: Option<&Catalog>) -> String {
-    let object = catalog.and_then(|catalog| catalog.volume_named(volume));
-    object.map_or_else(|| format!("pv/{volume}"), volumes::argument)
-}
-
 /// Returns a sentence that tells the user why an old backup is kept.
 fn explain_kept_backup(
     path: &Path,
-    catalog: Option<&Catalog>,
+    catalog: &Catalog,
     last_copies: &BTreeSet<String>,
     larger_copies: &BTreeSet<String>,
 ) -> String {
     let file = path.display();
-    let name = |volume: &String| volume_name_for_restore_command(volume, catalog);
+    let name = |volume: &String| name_of_claim(catalog, volume);
     let last = Vec::from_iter(last_copies.iter().map(name)).join(", ");
     let larger = Vec::from_iter(larger_copies.difference(last_copies).map(name)).join(", ");
     match (last.is_empty(), larger.is_empty()) {
@@ -347,6 +353,26 @@ mod tests {
         std::fs::File::open(&files[1]).unwrap().set_modified(long_ago).unwrap();
         prune_after_new_backup(&mut files, 1, &["db", "mail"]);
         assert_eq!(files, [dir.path().join("thursday")]);
+    }
+
+    #[tokio::test]
+    async fn a_backup_that_cannot_be_read_for_a_while_loses_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = ["wednesday", "tuesday", "monday"].map(|day| dir.path().join(day)).to_vec();
+        let with_db = |bytes| TestBackup::default().with_volume("db", bytes);
+        with_db(10).write(&files[0]).await;
+        with_db(3 << 20).write_with_objects(&files[1], Vec::new());
+        with_db(10).with_volume("deleted", 10).write(&files[2]).await;
+
+        let notes = prune_after_new_backup(&mut files, 1, &["db"]);
+        assert!(notes[0].contains("tuesday cannot be read"), "{notes:?}");
+        assert_eq!(volume_names(&files[1]), ["db"]);
+        assert_eq!(volume_names(&files[2]), ["deleted"]);
+
+        with_db(3 << 20).write(&files[1]).await;
+        let notes = prune_after_new_backup(&mut files, 1, &["db"]);
+        assert_eq!(files, ["wednesday", "tuesday"].map(|day| dir.path().join(day)));
+        assert!(notes[0].contains("a much larger copy of pv/db"), "{notes:?}");
     }
 
     #[tokio::test]

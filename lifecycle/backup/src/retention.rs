@@ -67,6 +67,8 @@ impl NewerCopies {
     }
 }
 
-fn name_of_claim(backup: &Catalog, volume: &str) -> String {
+/// Returns the name that `skiff restore --volume` takes for a volume in this backup:
+/// `NAMESPACE/CLAIM` or `pv/NAME`.
+pub(crate) fn name_of_claim(backup: &Catalog, volume: &str) -> String {
     backup.volume_named(volume).map_or_else(|| format!("pv/{volume}"), volumes::argument)
 }
