@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use flate2::read::GzDecoder;
+use jiff::Timestamp;
 use skiff_files::room::Thresholds;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_util::either::Either;
@@ -55,6 +56,8 @@ pub fn has_volumes(file: &Path) -> bool {
 pub(crate) struct Archive {
     pub(crate) volumes: BTreeMap<String, TarMember>,
     objects: Option<TarMember>,
+    /// The time when the API objects were saved. Copying the file does not change this time.
+    pub(crate) time: Option<Timestamp>,
     /// The tar entries of the volumes that have been removed from this backup. They all have the
     /// name [`REMOVED_MEMBER`].
     pub(crate) removed: Vec<TarMember>,
@@ -91,6 +94,8 @@ impl Archive {
                 archive.volumes.insert(volume.into(), member);
             } else if name == OBJECTS_MEMBER {
                 archive.objects = Some(member);
+                let seconds = entry.header().mtime().ok().map(u64::cast_signed);
+                archive.time = seconds.and_then(|seconds| Timestamp::from_second(seconds).ok());
             } else if is_removed {
                 archive.removed.push(member);
             }

@@ -14,7 +14,7 @@ use jiff::tz::TimeZone;
 use skiff_apiserver::scheduled_backups::INCOMPLETE;
 use skiff_files::Access;
 
-use crate::archive::has_volumes;
+use crate::archive::{Archive, has_volumes};
 use crate::backup::list_kept_backups;
 use crate::catalog::{Catalog, namespaced_claim_name, volume_name_of_claim};
 
@@ -37,21 +37,21 @@ pub fn record_manual_backup(data_dir: &Path, file: &Path) -> io::Result<()> {
     skiff_files::replace(&data_dir.join(RECORD_FILE), &json, Access::Private)
 }
 
-/// Lists the recorded manual backups that still exist, each with the time when it was written.
+/// Lists the recorded manual backups that still exist, each with the time that it records. Of
+/// two backups from the same second, the later backup comes first.
 ///
 /// If a new backup lacks a volume, the backup that it replaces is kept as `FILE.TIME`. Such files
 /// are listed too.
 pub fn list_manual_backups(data_dir: &Path) -> Vec<(Timestamp, PathBuf)> {
-    let with_time = |path: PathBuf| {
-        let modified = path.metadata().ok()?.modified().ok()?;
-        Some((Timestamp::try_from(modified).ok()?, path))
-    };
-    let recorded = recorded_paths(data_dir);
-    let files = recorded.iter().flat_map(|path| with_replaced_backups(path));
-    let mut backups: Vec<_> =
-        files.filter(|path| has_volumes(path)).filter_map(with_time).collect();
-    backups.sort();
-    backups.dedup();
+    let mut backups = Vec::new();
+    for file in recorded_paths(data_dir).iter().flat_map(|path| with_replaced_backups(path)) {
+        // Check the type of the file first, because opening a named pipe would block.
+        if has_volumes(&file)
+            && let Some(time) = Archive::open(&file).ok().and_then(|archive| archive.time)
+        {
+            backups.push((time, file));
+        }
+    }
     backups
 }
 
@@ -134,17 +134,17 @@ fn recorded_paths(data_dir: &Path) -> Vec<PathBuf> {
     serde_json::from_slice(&json).unwrap_or_default()
 }
 
-/// Returns `file`, and its earlier versions. Any other file with a similar name may be the backup of
-/// another cluster, or a copy whose modification time hides the age of its data.
+/// Returns `file` and its earlier versions, newest first. Any other file with a similar name may be
+/// the backup of another cluster.
 fn with_replaced_backups(file: &Path) -> Vec<PathBuf> {
     let replaced = list_kept_backups(file).unwrap_or_default();
-    replaced.into_iter().chain([file.to_owned()]).collect()
+    replaced.into_iter().chain([file.to_owned()]).rev().collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::TestBackup;
+    use crate::testing::{SAVED_AT_SECOND, TestBackup};
 
     /// Spaces separate the volumes, and commas separate the names of one volume.
     fn wanted(text: &str) -> Vec<Vec<String>> {
@@ -165,10 +165,10 @@ mod tests {
         backup.write(&dir.join("unrecorded")).await;
         backup.write(&dir.join("first.copy")).await;
 
-        let mut listed =
-            Vec::from_iter(list_manual_backups(&dir).into_iter().map(|(_, path)| path));
-        listed.sort();
-        assert_eq!(listed, [dir.join("first"), dir.join("first.20260101T000000Z")]);
+        // The files were written just now, like copies of older backups.
+        let saved_at = Timestamp::from_second(SAVED_AT_SECOND.cast_signed()).unwrap();
+        let expected = ["first", "first.20260101T000000Z"].map(|name| (saved_at, dir.join(name)));
+        assert_eq!(list_manual_backups(&dir), expected);
     }
 
     #[tokio::test]

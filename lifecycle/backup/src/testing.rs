@@ -12,6 +12,9 @@ use skiff_store::{Draft, Store, Txn};
 
 use crate::archive::{Archive, OBJECTS_MEMBER, volume_member_name};
 
+/// The time that each test backup records, in seconds since 1970.
+pub(crate) const SAVED_AT_SECOND: u64 = 1_700_000_000;
+
 /// The content of a test backup: the name and the compressed archive of each volume.
 #[derive(Default)]
 pub(crate) struct TestBackup {
@@ -101,6 +104,7 @@ fn build_tar(members: &[(String, Vec<u8>)]) -> Vec<u8> {
     for (name, content) in members {
         let mut header = tar::Header::new_gnu();
         header.set_size(content.len() as u64);
+        header.set_mtime(SAVED_AT_SECOND);
         tar.append_data(&mut header, name, content.as_slice()).unwrap();
     }
     tar.into_inner().unwrap()

@@ -65,8 +65,8 @@ pub(crate) async fn find(
     reports: &[Report],
     wanted: &[Vec<String>],
 ) -> Option<BackupFile> {
-    let mut candidates = scheduled_backups(dir, reports, wanted);
-    candidates.extend(manual_backups(dir));
+    let mut candidates = manual_backups(dir);
+    candidates.extend(scheduled_backups(dir, reports, wanted));
     candidates.sort_by_key(|backup| (Reverse(backup.time), backup.other_master.is_some()));
     // The best backup so far, and the number of related claims of which it has no files.
     let mut best: Option<BackupFile> = None;
@@ -79,7 +79,8 @@ pub(crate) async fn find(
             }
             continue;
         }
-        let Some(copy) = find_copy(&backup.path, wanted).await else { continue };
+        // This has no time limit, because skipping a slow file would choose older data.
+        let Some(copy) = copies::find_copy(&backup.path, wanted) else { continue };
         let gaps = copy.lacking_claims.len() + copy.empty.len();
         if gaps >= fewest_gaps || !is_undamaged(&backup.path, &copy).await {
             continue;
@@ -158,25 +159,14 @@ fn file_on_this_machine(dir: &Path, path: PathBuf, time: Timestamp) -> BackupFil
     BackupFile { path, time, other_master: None, data_dir: Some(dir.to_owned()), caveat: None }
 }
 
-async fn find_copy(file: &Path, wanted: &[Vec<String>]) -> Option<FoundCopy> {
-    let path = file.to_owned();
-    let wanted = wanted.to_vec();
-    read_in_time(move || copies::find_copy(&path, &wanted)).await.flatten()
-}
-
 async fn is_undamaged(file: &Path, copy: &FoundCopy) -> bool {
     let path = file.to_owned();
     let volumes = copy.volumes.clone();
     let verify = move || volumes.iter().all(|volume| copies::has_good_copy(&path, volume));
-    read_in_time(verify).await.unwrap_or(true)
-}
-
-/// Runs `read` on another thread. Returns `None` if it takes longer than [`VERIFY_TIMEOUT`].
-async fn read_in_time<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (result_tx, result_rx) = oneshot::channel();
     // Use a plain thread, because the process would wait at its exit for a blocking task of Tokio.
-    std::thread::spawn(move || result_tx.send(read()));
-    tokio::time::timeout(VERIFY_TIMEOUT, result_rx).await.ok()?.ok()
+    std::thread::spawn(move || result_tx.send(verify()));
+    !matches!(tokio::time::timeout(VERIFY_TIMEOUT, result_rx).await, Ok(Ok(false)))
 }
 
 #[cfg(test)]
