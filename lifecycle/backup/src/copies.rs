@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -17,6 +18,7 @@ use skiff_files::Access;
 use crate::archive::{Archive, has_volumes};
 use crate::backup::list_kept_backups;
 use crate::catalog::{Catalog, namespaced_claim_name, volume_name_of_claim};
+use crate::retention::{LARGER_COPY_LIFETIME, has_shrunk};
 
 /// The file in the data directory that lists the paths of manual backups as JSON, newest first.
 const RECORD_FILE: &str = "backup.paths";
@@ -88,6 +90,33 @@ pub struct FoundCopy {
     pub empty: Vec<String>,
     /// The other claims of the volumes' pods that the backup lacks, each as `NAMESPACE/CLAIM`.
     pub lacking_claims: Vec<String>,
+    /// Each wanted volume as `NAMESPACE/CLAIM` or `pv/NAME`, with the size of its archive.
+    sizes: Vec<(String, u64)>,
+    cluster_id: Option<String>,
+}
+
+impl FoundCopy {
+    /// Returns the compressed size of all wanted volumes.
+    pub fn bytes(&self) -> u64 {
+        self.sizes.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Returns the copy of the same claims in the backup `file`, if a claim was much larger there.
+    /// A database may then have lost its files, and have started again without them.
+    ///
+    /// `earlier_by` is the time between that backup and this copy. Larger copies count only for as
+    /// long as the master keeps them.
+    pub fn find_larger_copy(&self, file: &Path, earlier_by: Duration) -> Option<Self> {
+        if earlier_by > LARGER_COPY_LIFETIME {
+            return None;
+        }
+        // Search by the claims' names, because a claim that is created again gets another volume.
+        let wanted = Vec::from_iter(self.sizes.iter().map(|(name, _)| vec![name.clone()]));
+        let older = find_copy(file, &wanted)?;
+        let mut pairs = older.sizes.iter().zip(&self.sizes);
+        let is_larger = pairs.any(|((_, before), (_, after))| has_shrunk(*before, *after));
+        (is_larger && older.cluster_id == self.cluster_id).then_some(older)
+    }
 }
 
 /// Looks for the `wanted` volumes in the backup `file`. Each entry lists the names that one volume
@@ -98,6 +127,7 @@ pub fn find_copy(file: &Path, wanted: &[Vec<String>]) -> Option<FoundCopy> {
     let is_saved = |volume: &str| catalog.archive.volumes.contains_key(volume);
     let mut volumes = Vec::new();
     let mut empty = Vec::new();
+    let mut sizes = Vec::new();
     let mut lacking_claims = BTreeSet::new();
     for names in wanted {
         let mut candidates = names.iter().filter_map(|name| catalog.volume_name_for(name));
@@ -107,17 +137,19 @@ pub fn find_copy(file: &Path, wanted: &[Vec<String>]) -> Option<FoundCopy> {
                 lacking_claims.insert(namespaced_claim_name(claim));
             }
         }
+        let row = catalog.rows().into_iter().find(|row| row.volume.as_ref() == Some(&volume))?;
+        sizes.push((row.name.clone(), row.bytes?));
         if catalog.archive.non_empty_archive_of(&volume).is_some() {
             volumes.push(volume);
         } else {
-            let mut rows = catalog.rows().into_iter();
-            empty.push(rows.find(|row| row.volume.as_ref() == Some(&volume))?.name);
+            empty.push(row.name);
         }
     }
     if volumes.is_empty() {
         return None;
     }
-    Some(FoundCopy { volumes, empty, lacking_claims: lacking_claims.into_iter().collect() })
+    let lacking_claims = lacking_claims.into_iter().collect();
+    Some(FoundCopy { volumes, empty, lacking_claims, sizes, cluster_id: catalog.cluster_id() })
 }
 
 /// Returns whether the backup `file` has undamaged files of the PersistentVolume `volume`. This
@@ -194,6 +226,29 @@ mod tests {
         assert!(find_copy(&file, &wanted("shop/wal shop/data")).is_none());
         let renamed = find_copy(&file, &wanted("pv/new,pv/wal")).unwrap();
         assert_eq!(renamed.volumes, ["wal"]);
+    }
+
+    #[tokio::test]
+    async fn the_copy_from_before_a_database_started_afresh_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let [before, after] = ["before", "after"].map(|name| dir.path().join(name));
+        for (file, bytes) in [(&before, 3 << 20), (&after, 10)] {
+            let backup = TestBackup::default().with_pod(&["data", "wal"]);
+            backup.with_volume("data", bytes).with_volume("wal", 4 << 20).write(file).await;
+        }
+        let day = Duration::from_secs(24 * 3600);
+        let cases = [
+            ("shop/data", day, true),
+            ("pv/data", day, true),
+            ("shop/wal shop/data", day, true),
+            ("shop/wal", day, false),
+            ("shop/data", day * 15, false),
+        ];
+        for (names, earlier_by, is_found) in cases {
+            let newest = find_copy(&after, &wanted(names)).unwrap();
+            let larger = newest.find_larger_copy(&before, earlier_by);
+            assert_eq!(larger.is_some(), is_found, "{names}, {earlier_by:?}");
+        }
     }
 
     #[test]

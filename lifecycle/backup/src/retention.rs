@@ -17,6 +17,11 @@ pub(crate) const LARGER_COPY_LIFETIME: Duration = Duration::from_secs(14 * 24 * 
 /// bytes.
 const MIN_LOST_BYTES: u64 = 1 << 20;
 
+/// Whether a volume has become much smaller, given the sizes of two of its archives.
+pub(crate) fn has_shrunk(older_bytes: u64, newer_bytes: u64) -> bool {
+    older_bytes.saturating_sub(newer_bytes) >= MIN_LOST_BYTES.max(newer_bytes)
+}
+
 /// The copies in the generations that remain. The caller visits the newest generation first.
 #[derive(Default)]
 pub(crate) struct NewerCopies {
@@ -31,7 +36,7 @@ impl NewerCopies {
         let mut larger = BTreeSet::new();
         for (volume, member) in &backup.archive.volumes {
             let Some(newer) = self.largest.get(&name_of_claim(backup, volume)) else { continue };
-            if member.length.saturating_sub(*newer) >= MIN_LOST_BYTES.max(*newer) {
+            if has_shrunk(member.length, *newer) {
                 larger.insert(volume.clone());
             }
         }

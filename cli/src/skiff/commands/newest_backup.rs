@@ -64,16 +64,29 @@ pub(crate) async fn restore_claims(flags: &ArgMatches) -> anyhow::Result<()> {
 /// Fails if the user must name the `backup` in order to restore from it.
 fn check_choice(backup: &BackupFile, request: &Request, now: Timestamp) -> anyhow::Result<()> {
     let name = request.names.join(" and ");
-    let command = backup.restore_command(&request.names, request.node.as_deref());
+    let commands =
+        |flags: &str| backup.offer_commands(&request.names, request.node.as_deref(), flags);
+    let given_flags = if request.overwrite { " --overwrite" } else { "" };
     if let Some(master) = &backup.other_master {
-        bail!("the newest backup of {name} is on {master}; run there: `{command}`");
+        bail!(
+            "the newest backup of {name} is {} on {master}; run there: {}",
+            backup.path.display(),
+            commands("")
+        );
     }
+    ensure!(
+        backup.larger.is_none(),
+        "the newest copy of {name} is much smaller than an earlier copy, so nothing was changed. \
+         The application may have lost its files, and started again without them. Run {}",
+        commands(given_flags)
+    );
     let is_recent = skiff_clock::elapsed(backup.time, now) <= MAX_AGE_FOR_OVERWRITING;
     ensure!(
         is_recent || !request.overwrite,
         "the newest good backup of {name} is {} old, so nothing was changed; to replace the \
-         present files anyway, add --overwrite to `{command}`",
-        format_time_between(backup.time, now)
+         present files anyway, add --overwrite to {}",
+        format_time_between(backup.time, now),
+        commands("")
     );
     Ok(())
 }
@@ -96,6 +109,7 @@ fn check_same_cluster(
 
 #[cfg(test)]
 mod tests {
+    use super::newest_copy::LargerCopy;
     use super::*;
 
     #[test]
@@ -103,6 +117,34 @@ mod tests {
         let file = Path::new("/b/x.tar");
         assert!(check_same_cluster(file, Some("shop"), Some("shop")).is_ok());
         assert!(check_same_cluster(file, Some("staging"), Some("shop")).is_err());
+    }
+
+    #[test]
+    fn the_user_chooses_between_the_newest_copy_and_a_much_larger_copy() {
+        let larger = LargerCopy {
+            path: "/b/monday".into(),
+            time: "2027-01-04T03:00:00Z".parse().unwrap(),
+            bytes: 3 << 20,
+            newer_bytes: 2 << 10,
+        };
+        let backup = BackupFile {
+            path: "/b/tuesday".into(),
+            time: "2027-01-05T03:00:00Z".parse().unwrap(),
+            other_master: None,
+            data_dir: None,
+            caveat: None,
+            larger: Some(larger),
+        };
+        for (overwrite, flag) in [(false, ""), (true, " --overwrite")] {
+            let request = Request { names: vec!["shop/data".into()], node: None, overwrite };
+            let error = check_choice(&backup, &request, backup.time).unwrap_err().to_string();
+            let choices = format!(
+                "`skiff restore /b/monday --volume shop/data{flag}` for the larger copy \
+                 (2027-01-04 03:00 UTC, 3.0Mi), or `skiff restore /b/tuesday --volume \
+                 shop/data{flag}` for the newer copy (2027-01-05 03:00 UTC, 2.0Ki)"
+            );
+            assert!(error.ends_with(&choices), "{error}");
+        }
     }
 
     #[test]
@@ -114,6 +156,7 @@ mod tests {
             other_master: None,
             data_dir: None,
             caveat: None,
+            larger: None,
         };
         let check = |overwrite, now| {
             let request = Request { names: vec!["shop/data".into()], node: None, overwrite };

@@ -243,12 +243,15 @@ fn describe_loss(
     };
 
     let age = format_time_between(backup.time, now);
-    let problem = match &backup.caveat {
+    let mut problem = match &backup.caveat {
         Some(caveat) => format!("{problem}; {caveat}; the best backup is {age} old"),
         None => format!("{problem}; the newest backup with its files is {age} old"),
     };
+    if backup.larger.is_some() {
+        problem += ", but an earlier backup has a much larger copy";
+    }
     let node = target.map(|target| target.node.as_str());
-    let command = backup.restore_command(names, node);
+    let commands = backup.offer_commands(names, node, "");
     let first = names.first().cloned().unwrap_or_default();
     let master = backup.other_master.as_deref().unwrap_or("this machine");
     let restore = match (loss, target) {
@@ -261,10 +264,10 @@ fn describe_loss(
             format!("use the command for {first}, which restores this claim too")
         }
         (_, Some(Target { node, suits_pods: false })) => format!(
-            "run on {master}: `{command}`. The volume's pods wait until their nodeSelector and \
+            "run on {master}: {commands}. The volume's pods wait until their nodeSelector and \
              affinity allow {node}"
         ),
-        _ => format!("run on {master}: `{command}`"),
+        _ => format!("run on {master}: {commands}"),
     };
     Finding::error(subject, problem, format!("{way_back}. {condition} {restore}"))
 }
@@ -300,14 +303,15 @@ mod tests {
         let backup = BackupFile {
             path: "/b/x.tar".into(),
             time: "2026-01-01T00:00:00Z".parse().unwrap(),
-            other_master: Some("master-2".into()),
+            other_master: None,
             data_dir: None,
             caveat: None,
+            larger: None,
         };
         let target = Target { node: "b".into(), suits_pods: true };
 
         let text = text_of(&dead, Some(&backup), Some(&target));
-        let (before, command) = text.split_once("run on master-2: ").unwrap();
+        let (before, command) = text.split_once("run on this machine: ").unwrap();
         assert_eq!(command, "`skiff restore /b/x.tar --volume shop/data --node b`");
         for part in ["only copy of claim shop/data", "5h old", "switch it off"] {
             assert!(before.contains(part), "{text}");
@@ -322,6 +326,22 @@ mod tests {
         names.reverse();
         let text = text_in_group(&dead, &names, Some(&backup), Some(&target));
         assert!(text.contains("the command for shop/log") && !text.contains("--volume"), "{text}");
+
+        let remote = BackupFile { other_master: Some("master-2".into()), ..backup.clone() };
+        let text = text_of(&dead, Some(&remote), Some(&target));
+        assert!(text.ends_with("master-2: `skiff restore --volume shop/data --node b`"), "{text}");
+
+        let larger = newest_copy::LargerCopy {
+            path: "/b/large.tar".into(),
+            time: "2025-12-31T00:00:00Z".parse().unwrap(),
+            bytes: 3 << 20,
+            newer_bytes: 10,
+        };
+        let shrunken = BackupFile { larger: Some(larger), ..backup.clone() };
+        let text = text_of(&dead, Some(&shrunken), Some(&target));
+        for part in ["a much larger copy", "restore /b/large.tar", "restore /b/x.tar"] {
+            assert!(text.contains(part), "{text}");
+        }
 
         let text = text_of(&dead, Some(&backup), None);
         assert!(text.contains("no ready node") && !text.contains("--volume"), "{text}");

@@ -6,6 +6,9 @@
 //!
 //! The claims of one pod must show the same instant. So a backup that has no files of one of them
 //! is chosen only if no older backup is more complete.
+//!
+//! If a volume has recently become much smaller, only the user knows which copy is right. The user
+//! then gets two commands, and chooses.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,6 +19,7 @@ use jiff::Timestamp;
 use skiff_advice::{DATA_DIR, quote};
 use skiff_apiserver::master_reports::{Backups, Report, SavedVolume};
 use skiff_backup::copies::{self, FoundCopy};
+use skiff_files::progress::size;
 use tokio::sync::oneshot;
 
 use crate::skiff::access;
@@ -35,12 +39,48 @@ pub(crate) struct BackupFile {
     pub(crate) data_dir: Option<PathBuf>,
     /// A sentence for the user, if this backup or a newer one has no files of a related claim.
     pub(crate) caveat: Option<String>,
+    /// An older backup in which one of the volumes is much larger.
+    pub(crate) larger: Option<LargerCopy>,
+}
+
+/// A backup on this machine from before a volume became much smaller.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LargerCopy {
+    pub(crate) path: PathBuf,
+    pub(crate) time: Timestamp,
+    /// The compressed size of the wanted volumes in this backup.
+    pub(crate) bytes: u64,
+    /// The compressed size of the same volumes in the newer backup.
+    pub(crate) newer_bytes: u64,
 }
 
 impl BackupFile {
-    /// Returns the command that restores `names` from this backup.
-    pub(crate) fn restore_command(&self, names: &[String], node: Option<&str>) -> String {
-        restore_command(&self.path, names, node, self.data_dir.as_deref())
+    /// Returns the command that restores `names` from this backup, in backticks. If there is a
+    /// larger copy, the text offers a command for each copy. `flags` is appended to the commands.
+    pub(crate) fn offer_commands(
+        &self,
+        names: &[String],
+        node: Option<&str>,
+        flags: &str,
+    ) -> String {
+        let data_dir = self.data_dir.as_deref();
+        if self.other_master.is_some() {
+            // Name no file, because only that master can compare the file with its older backups.
+            return format!("`skiff restore {}{flags}`", restore_flags(names, node, data_dir));
+        }
+        let command =
+            |file: &Path| format!("`{}{flags}`", restore_command(file, names, node, data_dir));
+        let Some(larger) = &self.larger else { return command(&self.path) };
+        let describe = |time: Timestamp, bytes: u64| {
+            format!("{}, {}", time.strftime("%Y-%m-%d %H:%M UTC"), size(bytes))
+        };
+        format!(
+            "{} for the larger copy ({}), or {} for the newer copy ({})",
+            command(&larger.path),
+            describe(larger.time, larger.bytes),
+            command(&self.path),
+            describe(self.time, larger.newer_bytes)
+        )
     }
 }
 
@@ -51,10 +91,14 @@ pub(crate) fn restore_command(
     node: Option<&str>,
     data_dir: Option<&Path>,
 ) -> String {
+    format!("skiff restore {} {}", quote(file), restore_flags(names, node, data_dir))
+}
+
+fn restore_flags(names: &[String], node: Option<&str>, data_dir: Option<&Path>) -> String {
     let volume_flags = names.iter().map(quote).collect::<Vec<_>>().join(" --volume ");
     let node_flag = node.map(|node| format!(" --node {}", quote(node))).unwrap_or_default();
     let dir_flag = data_dir.map(|dir| DATA_DIR.with(dir)).unwrap_or_default();
-    format!("skiff restore {} --volume {volume_flags}{node_flag}{dir_flag}", quote(file))
+    format!("--volume {volume_flags}{node_flag}{dir_flag}")
 }
 
 /// Returns the newest backup that has good copies of all `wanted` volumes. Each entry lists the
@@ -69,13 +113,13 @@ pub(crate) async fn find(
     candidates.extend(scheduled_backups(dir, reports, wanted));
     candidates.sort_by_key(|backup| (Reverse(backup.time), backup.other_master.is_some()));
     // The best backup so far, and the number of related claims of which it has no files.
-    let mut best: Option<BackupFile> = None;
+    let mut best: Option<(BackupFile, FoundCopy)> = None;
     let mut fewest_gaps = usize::MAX;
-    for backup in candidates {
+    for backup in &candidates {
         if backup.other_master.is_some() {
             // The masters share their copies, so the other master probably lacks the same claims.
             if best.is_none() {
-                return Some(backup);
+                return Some(backup.clone());
             }
             continue;
         }
@@ -85,14 +129,44 @@ pub(crate) async fn find(
         if gaps >= fewest_gaps || !is_undamaged(&backup.path, &copy).await {
             continue;
         }
-        if gaps == 0 {
-            return Some(BackupFile { caveat: best.and_then(|newer| newer.caveat), ..backup });
-        }
-        let caveat = Some(describe_gaps(&backup.path, &copy));
-        best = Some(BackupFile { caveat, ..backup });
+        let caveat = match gaps {
+            0 => best.and_then(|(newer, _)| newer.caveat),
+            _ => Some(describe_gaps(&backup.path, &copy)),
+        };
+        best = Some((BackupFile { caveat, ..backup.clone() }, copy));
         fewest_gaps = gaps;
+        if gaps == 0 {
+            break;
+        }
     }
-    best
+    let (backup, copy) = best?;
+    let larger = find_larger_copy(&candidates, backup.time, &copy).await;
+    Some(BackupFile { larger, ..backup })
+}
+
+/// Returns the first of the `candidates` that has a much larger copy from before `time`, at which
+/// `copy` was made.
+async fn find_larger_copy(
+    candidates: &[BackupFile],
+    time: Timestamp,
+    copy: &FoundCopy,
+) -> Option<LargerCopy> {
+    for older in candidates {
+        if older.other_master.is_none()
+            && older.time <= time
+            && let Some(larger) =
+                copy.find_larger_copy(&older.path, skiff_clock::elapsed(older.time, time))
+            && is_undamaged(&older.path, &larger).await
+        {
+            return Some(LargerCopy {
+                path: older.path.clone(),
+                time: older.time,
+                bytes: larger.bytes(),
+                newer_bytes: copy.bytes(),
+            });
+        }
+    }
+    None
 }
 
 fn describe_gaps(file: &Path, copy: &FoundCopy) -> String {
@@ -123,6 +197,7 @@ fn scheduled_backups(dir: &Path, reports: &[Report], wanted: &[Vec<String>]) -> 
                 other_master: Some(report.name.clone()),
                 data_dir: report.data_dir.as_ref().map(PathBuf::from),
                 caveat: None,
+                larger: None,
             });
         }
     }
@@ -156,7 +231,14 @@ fn manual_backups(dir: &Path) -> Vec<BackupFile> {
 }
 
 fn file_on_this_machine(dir: &Path, path: PathBuf, time: Timestamp) -> BackupFile {
-    BackupFile { path, time, other_master: None, data_dir: Some(dir.to_owned()), caveat: None }
+    BackupFile {
+        path,
+        time,
+        other_master: None,
+        data_dir: Some(dir.to_owned()),
+        caveat: None,
+        larger: None,
+    }
 }
 
 async fn is_undamaged(file: &Path, copy: &FoundCopy) -> bool {
@@ -195,9 +277,9 @@ mod tests {
         let backup = find(&dir, &reports, std::slice::from_ref(&renamed)).await.unwrap();
         assert_eq!(backup.other_master.as_deref(), Some("new"));
         assert_eq!(
-            backup.restore_command(&["shop/data".into(), "shop/log".into()], Some("node-2")),
-            "skiff restore '/no such disk/new.tar' --volume shop/data --volume shop/log --node \
-             node-2 --data-dir /srv/skiff"
+            backup.offer_commands(&["shop/data".into(), "shop/log".into()], Some("node-2"), ""),
+            "`skiff restore --volume shop/data --volume shop/log --node node-2 --data-dir \
+             /srv/skiff`"
         );
         assert_eq!(find(&dir, &reports, &[renamed, vec!["pv/unsaved".into()]]).await, None);
     }
