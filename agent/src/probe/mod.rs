@@ -12,7 +12,7 @@
 //!
 //! One task, the `ProbeScheduler`, keeps the next run of every probe in a queue, and sleeps until
 //! the earliest run is due. Each run gets its own task, so a slow probe does not delay the others.
-//! `check.rs` performs one run, and `state.rs` counts the results.
+//! `check.rs` performs one run, `state.rs` counts the results, and `events.rs` words them.
 //!
 //! The time during which a pod is paused does not exist for its probes. A pause postpones all
 //! scheduled runs by its length, and a run that overlaps a pause is repeated.
@@ -21,6 +21,7 @@
 //! a `host`, through a Pod Security level of version v1.34 or later.
 
 mod check;
+mod events;
 pub mod exec;
 mod grpc;
 mod health;
@@ -35,7 +36,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Probe};
 use rand::RngExt;
-use skiff_api::{messages, reasons};
+use skiff_api::messages;
 use skiff_clock::after;
 use skiff_panics::{Work, catch, guard};
 use tokio::sync::mpsc;
@@ -43,11 +44,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::events::{About, Recorder, Severity};
-use crate::metrics::probes;
+use crate::events::{About, Recorder};
 use crate::pause::PauseGate;
 use crate::runtime::Runtime;
 use check::{Outcome, PreparedProbe};
+use events::{kill_request_for, record_metric_and_event};
 pub use health::{Health, KillRequest};
 use state::{Change, ProbeState};
 
@@ -501,16 +502,6 @@ struct FinishedProbeRun {
     outcome: Option<Outcome>,
 }
 
-/// Returns the request to kill a container whose startup or liveness probe has failed too often.
-fn kill_request_for(container: &Container, kind: ProbeKind) -> KillRequest {
-    let cause = messages::stopped_for_probe(&container.name, kind.display_name());
-    let probe = probe_spec(container, kind);
-    KillRequest {
-        message: cause + KillRequest::WILL_RESTART,
-        grace_seconds: probe.and_then(|probe| probe.termination_grace_period_seconds),
-    }
-}
-
 /// Returns the time between a run of the readiness probe and the next run. This can be shorter than
 /// the probe's `period`, so that the agent soon notices when a container becomes ready.
 fn readiness_period(
@@ -526,51 +517,6 @@ fn readiness_period(
         return period.min(MAX_PERIOD_WHILE_NOT_READY);
     }
     period
-}
-
-/// Counts a probe run in the metrics, and records a warning Event unless it was a plain success.
-fn record_metric_and_event(
-    recorder: &Recorder,
-    target: &Target,
-    kind: ProbeKind,
-    outcome: &Outcome,
-) {
-    let container_name = &target.container.name;
-    probes::count_result(
-        &target.about.uid,
-        container_name,
-        kind.display_name(),
-        outcome.metric_label(),
-    );
-    if let Some(event) = warning_event(kind, outcome) {
-        recorder.about(target.about.clone(), Severity::Warning, event.reason, event.message);
-    }
-}
-
-/// The content of a warning Event about a probe run.
-struct WarningEvent {
-    reason: &'static str,
-    message: String,
-}
-
-/// Returns the Event for the outcome of a probe run, or `None` for a success without a warning.
-fn warning_event(kind: ProbeKind, outcome: &Outcome) -> Option<WarningEvent> {
-    let kind = kind.display_name();
-    match outcome {
-        Outcome::Success(None) => None,
-        Outcome::Success(Some(warning)) => Some(WarningEvent {
-            reason: "ProbeWarning",
-            message: format!("{kind} probe warning: {warning}"),
-        }),
-        Outcome::Failure(cause) => Some(WarningEvent {
-            reason: reasons::UNHEALTHY,
-            message: format!("{kind} probe failed: {cause}"),
-        }),
-        Outcome::Unknown(cause) => Some(WarningEvent {
-            reason: reasons::UNHEALTHY,
-            message: format!("{kind} probe errored and resulted in unknown state: {cause}"),
-        }),
-    }
 }
 
 /// Returns the time between the success of the startup probe and the first run of another probe.
