@@ -5,7 +5,7 @@ use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
 /// Reads the text of `/proc/PID/cgroup` for a process of the container `id`. Returns `None` if the
-/// process has exited.
+/// process has exited, or if it is not in that container.
 pub(crate) fn read_process_cgroups(pid: i32, id: &str) -> Option<String> {
     cgroups_of_first_live_thread(Path::new(&format!("/proc/{pid}/task")), id)
 }
@@ -41,12 +41,24 @@ pub(crate) fn container_directory(
 fn cgroups_of_first_live_thread(threads: &Path, id: &str) -> Option<String> {
     let threads = threads.read_dir().ok()?.flatten();
     let mut texts = threads.filter_map(|thread| read_to_string(thread.path().join("cgroup")).ok());
-    texts.find(|text| text.lines().all(|line| !line.contains("cpuacct") || line.contains(id)))
+    let is_live =
+        |text: &str| text.lines().all(|line| !line.contains("cpuacct") || line.contains(id));
+    texts.find(|text| text.contains(id) && is_live(text))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_process_outside_the_container_is_passed_over_with_cgroup_v2() {
+        let threads = tempfile::tempdir().unwrap();
+        let dir = threads.path().join("7");
+        std::fs::create_dir(&dir).unwrap();
+        std::fs::write(dir.join("cgroup"), "0::/system.slice/docker-c1.scope").unwrap();
+        assert!(cgroups_of_first_live_thread(threads.path(), "c1").is_some());
+        assert!(cgroups_of_first_live_thread(threads.path(), "c2").is_none());
+    }
 
     #[test]
     fn ended_threads_are_passed_over() {

@@ -1,7 +1,9 @@
 //! Freezes and thaws a container's cgroup without Docker, with cgroup v1 or v2.
 
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+
+use tracing::warn;
 
 use crate::runtime::{cgroups, stats};
 
@@ -20,10 +22,23 @@ impl Freezer {
         pids.find_map(|pid| stats::read_container_counters(socket, pid, id, Self::locate))
     }
 
-    pub(super) fn set_frozen(&self, is_frozen: bool) -> io::Result<()> {
-        match self {
-            Self::V1(file) => fs::write(file, if is_frozen { "FROZEN" } else { "THAWED" }),
-            Self::V2(file) => fs::write(file, if is_frozen { "1" } else { "0" }),
+    pub(super) fn thaw(&self) {
+        self.set_frozen(false);
+    }
+
+    /// Freezes the container until the result is dropped.
+    pub(super) fn freeze(&self) -> Frozen<'_> {
+        self.set_frozen(true);
+        Frozen(self)
+    }
+
+    fn set_frozen(&self, is_frozen: bool) {
+        let (file, state) = match self {
+            Self::V1(file) => (file, if is_frozen { "FROZEN" } else { "THAWED" }),
+            Self::V2(file) => (file, if is_frozen { "1" } else { "0" }),
+        };
+        if let Err(error) = fs::write(file, state) {
+            warn!(%error, file = %file.display(), "cannot write to a container's freezer");
         }
     }
 
@@ -37,6 +52,15 @@ impl Freezer {
     }
 }
 
+/// Thaws a container when it is dropped, so that a cancelled caller leaves no container frozen.
+pub(super) struct Frozen<'a>(&'a Freezer);
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        self.0.thaw();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -46,13 +70,19 @@ mod tests {
         for (process_cgroups, file, thawed) in [
             ("3:freezer:/docker/c1\n0::/docker/c1", "freezer/docker/c1/freezer.state", "THAWED"),
             ("0::/pods/docker-c1.scope/init", "pods/docker-c1.scope/cgroup.freeze", "0"),
+            ("0::/docker/c1", "docker/c1/cgroup.freeze", "0"),
+            // The agent has a cgroup namespace, or runs in a container that has none.
+            ("0::/../../pods/c1", "pods/c1/cgroup.freeze", "0"),
+            ("0::/machine/outer/pods/c1", "pods/c1/cgroup.freeze", "0"),
         ] {
             let mounts = tempfile::tempdir().unwrap();
             let file = mounts.path().join(file);
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             assert!(Freezer::locate(mounts.path(), process_cgroups, "c2").is_none());
             let freezer = Freezer::locate(mounts.path(), process_cgroups, "c1").unwrap();
-            freezer.set_frozen(false).unwrap();
+            let frozen = freezer.freeze();
+            assert_ne!(fs::read_to_string(&file).unwrap(), thawed);
+            drop(frozen);
             assert_eq!(fs::read_to_string(file).unwrap(), thawed);
         }
     }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use tracing::warn;
 
 use super::freezer::Freezer;
 use super::{Docker, errors::to_runtime_error};
@@ -70,12 +69,7 @@ impl Docker {
         let container = id.to_owned();
         let search = tokio::task::spawn_blocking(move || Freezer::find(&socket, &container));
         let Ok(Some(freezer)) = search.await else { return self.change_paused(id, false).await };
-        let set_frozen = |is_frozen| {
-            if let Err(error) = freezer.set_frozen(is_frozen) {
-                warn!(%error, container = id, "cannot write to the container's freezer");
-            }
-        };
-        set_frozen(false);
+        freezer.thaw();
 
         // The container runs again. Docker may still list it as paused, and then refuses `exec`.
         let client = self.client().await?;
@@ -84,9 +78,9 @@ impl Docker {
             return Ok(true);
         }
         // Docker resumes only a container that is really frozen, so freeze it for this moment.
-        set_frozen(true);
+        let frozen = freezer.freeze();
         let unpaused = timeout(UNPAUSE_TIMEOUT, self.change_paused(id, false)).await;
-        set_frozen(false);
+        drop(frozen);
         let late = |_| RuntimeError::Unavailable("Docker did not resume the container".into());
         unpaused.map_err(late)?.map(|_| true)
     }
