@@ -39,6 +39,7 @@ pub struct Assignment {
 #[serde(rename_all = "camelCase")]
 pub enum Step {
     /// Wait until no writer is starting or stopping a container, so that `Pause` need not wait.
+    /// Other snapshots of these writers then wait in this step, until this snapshot has resumed.
     WaitForWriters,
     /// Pause the writers.
     Pause,

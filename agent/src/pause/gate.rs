@@ -5,7 +5,7 @@
 //! begins only when the pod has no blockers. Work that already waits counts as a blocker too, so a
 //! series of pauses cannot starve it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -35,14 +35,26 @@ impl PauseGates {
         gate
     }
 
+    /// Waits until no other snapshot has reserved any of these pods, and reserves them all. All
+    /// callers use the same order, so two callers cannot deadlock.
+    pub(super) async fn reserve_all(&self, uids: &[String]) -> Vec<Reservation> {
+        let mut reservations = Vec::new();
+        for gate in self.in_order(uids) {
+            let try_reserve =
+                |state: &mut GateState| !std::mem::replace(&mut state.is_reserved, true);
+            while !gate.state_tx.send_if_modified(try_reserve) {
+                gate.wait_until(|state| !state.is_reserved).await;
+            }
+            reservations.push(Reservation { gate });
+        }
+        reservations
+    }
+
     /// Waits until none of these pods has a blocker or another pause, and closes all their gates.
     /// No gate is closed during the wait, so two callers cannot deadlock.
     pub(super) async fn close_all(&self, uids: &[String]) -> Vec<ClosedGate> {
         // All callers use the same order, so that one of two competing callers always succeeds.
-        let mut uids = uids.to_vec();
-        uids.sort();
-        uids.dedup();
-        let gates: Vec<PauseGate> = uids.iter().map(|uid| self.of(uid)).collect();
+        let gates = self.in_order(uids);
         loop {
             for gate in &gates {
                 gate.wait_until(GateState::can_close).await;
@@ -51,6 +63,10 @@ impl PauseGates {
                 return closed;
             }
         }
+    }
+
+    fn in_order(&self, uids: &[String]) -> Vec<PauseGate> {
+        BTreeSet::from_iter(uids).into_iter().map(|uid| self.of(uid)).collect()
     }
 }
 
@@ -63,6 +79,8 @@ pub struct PauseGate {
 #[derive(Default)]
 struct GateState {
     blockers: usize,
+    /// Whether a [`Reservation`] exists.
+    is_reserved: bool,
     /// Whether a pause owns the pod. This outlasts `closed_at` if the pod cannot be resumed.
     has_pause: bool,
     /// The time at which the gate was closed, or `None` if it is open.
@@ -176,6 +194,17 @@ impl PauseBlocker {
 impl Drop for PauseBlocker {
     fn drop(&mut self) {
         self.gate.state_tx.send_modify(|state| state.blockers -= 1);
+    }
+}
+
+/// Makes other snapshots wait for a pod until this value is dropped. The pod's gate stays open.
+pub(crate) struct Reservation {
+    gate: PauseGate,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.gate.state_tx.send_modify(|state| state.is_reserved = false);
     }
 }
 

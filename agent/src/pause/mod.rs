@@ -40,7 +40,7 @@ use crate::runtime::fake::FakeRuntime;
 use crate::runtime::{Runtime, RuntimeError, labels};
 use gate::ClosedGate;
 pub use gate::PauseGate;
-pub(crate) use gate::{PauseBlocker, PauseGates};
+pub(crate) use gate::{PauseBlocker, PauseGates, Reservation};
 use record::PauseRecord;
 
 /// A pause waits this long, plus its own limit, for other pauses of its pods and for containers that
@@ -162,28 +162,15 @@ impl PodPauses {
         Ok(Pause { deadline, end, end_on_drop, resumed_rx })
     }
 
-    /// Waits until a pause of these pods could begin at once.
-    pub(crate) async fn wait_until_pausable(
+    /// Reserves these pods for the caller's pause, and waits until that pause could begin at once.
+    pub(crate) async fn reserve(
         &self,
         pod_uids: &[String],
         limit: Duration,
-    ) -> anyhow::Result<()> {
-        self.close_gates(pod_uids, limit).await.map(drop)
-    }
-
-    async fn close_gates(
-        &self,
-        pod_uids: &[String],
-        limit: Duration,
-    ) -> anyhow::Result<Vec<ClosedGate>> {
-        let longest_wait = BUSY_POD_TIMEOUT.saturating_add(limit);
-        let Ok(gates) = timeout(longest_wait, self.gates.close_all(pod_uids)).await else {
-            bail!(
-                "cannot pause the pods, because for {longest_wait:?} one of them was starting, \
-                 stopping or paused for another copy; try again later"
-            );
-        };
-        Ok(gates)
+    ) -> anyhow::Result<Vec<Reservation>> {
+        let reservations = wait_for_busy_pods(limit, self.gates.reserve_all(pod_uids)).await?;
+        wait_for_busy_pods(limit, self.gates.close_all(pod_uids)).await?;
+        Ok(reservations)
     }
 
     /// Closes the pods' gates, and finds the containers to pause.
@@ -192,7 +179,7 @@ impl PodPauses {
         pod_uids: &[String],
         limit: Duration,
     ) -> anyhow::Result<(Vec<ClosedGate>, PauseRecord)> {
-        let gates = self.close_gates(pod_uids, limit).await?;
+        let gates = wait_for_busy_pods(limit, self.gates.close_all(pod_uids)).await?;
 
         // The gates are closed, so no container starts after it was listed.
         let listings = join_all(pod_uids.iter().map(|uid| self.containers_to_pause(uid))).await;
@@ -294,6 +281,21 @@ impl PauseTask {
         record.remove().await;
         !results.contains(&false)
     }
+}
+
+/// Waits for `turn`, but only as long as a pause with this `limit` may wait for its pods.
+async fn wait_for_busy_pods<T>(
+    limit: Duration,
+    turn: impl Future<Output = T>,
+) -> anyhow::Result<T> {
+    let longest_wait = BUSY_POD_TIMEOUT.saturating_add(limit);
+    let Ok(output) = timeout(longest_wait, turn).await else {
+        bail!(
+            "cannot pause the pods, because for {longest_wait:?} one of them was starting, \
+             stopping or paused for another copy; try again later"
+        );
+    };
+    Ok(output)
 }
 
 /// Waits until each container has reported its pause, or until one has reported an error.

@@ -191,10 +191,10 @@ async fn the_wait_for_a_busy_pod_pauses_nothing() {
     let id = node.start("a", "db").await;
     let uids = ["a".to_owned()];
     let blocker = node.pauses.gates.of("a").block_pauses().await;
-    assert!(node.pauses.wait_until_pausable(&uids, LIMIT).await.is_err());
+    assert!(node.pauses.reserve(&uids, LIMIT).await.is_err());
 
     drop(blocker);
-    node.pauses.wait_until_pausable(&uids, LIMIT).await.unwrap();
+    node.pauses.reserve(&uids, LIMIT).await.unwrap();
     assert!(!node.runtime.calls().contains(&format!("pause {id}")));
     assert!(node.pause(&["a"]).await.unwrap().resume().await);
 }
@@ -217,4 +217,30 @@ async fn the_next_agent_resumes_exactly_the_recorded_containers() {
     assert!(!node.runtime.is_paused(&recorded) && node.runtime.is_paused(&paused_by_user));
     sleep(SECOND).await;
     assert!(!node.has_records());
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_snapshots_of_pods_on_two_nodes_take_turns() {
+    let nodes = [Node::new(), Node::new()];
+    let uids = ["a".to_owned()];
+    for node in &nodes {
+        node.start("a", "db").await;
+    }
+    // The requests to pause reach the nodes in any order.
+    let snapshot = async |pause_order: [usize; 2]| {
+        let mut reservations = Vec::new();
+        for node in &nodes {
+            reservations.extend(node.pauses.reserve(&uids, LIMIT).await.unwrap());
+        }
+        let mut pauses = Vec::new();
+        for index in pause_order {
+            pauses.push(nodes[index].pause(&["a"]).await.unwrap());
+            sleep(SECOND).await;
+        }
+        let held = join_all(pauses.into_iter().map(Pause::resume)).await;
+        drop(reservations);
+        held
+    };
+    let (first, second) = tokio::join!(snapshot([0, 1]), snapshot([1, 0]));
+    assert_eq!([first, second], [[true, true]; 2]);
 }

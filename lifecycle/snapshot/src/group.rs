@@ -29,6 +29,7 @@ pub struct Group {
     writers: Vec<String>,
     /// All nodes that can pause pods.
     nodes: Vec<Node>,
+    /// The assignments are sorted by their nodes' names.
     pub(crate) assignments: Vec<(Node, Assignment)>,
     /// The longest time for which the writers may be paused.
     pub pause_limit: Duration,
@@ -130,7 +131,8 @@ fn plan_group(
 ) -> Option<Group> {
     // A node that is not ready can neither copy files nor pause pods. If its pods still write to a
     // shared volume, the volume's node notices that, and the snapshot fails.
-    let nodes = Vec::from_iter(nodes.iter().filter(|node| is_ready(node) && !is_hollow(node)));
+    let mut nodes = Vec::from_iter(nodes.iter().filter(|node| is_ready(node) && !is_hollow(node)));
+    nodes.sort_by_cached_key(|node| node.name_any());
     let sources = [volume].into_iter().chain(others);
     let sources = sources.filter_map(|volume| Source::new(volume, claims, &nodes));
     let sources = BTreeMap::from_iter(sources.map(|source| (source.claim.name_any(), source)));
@@ -247,7 +249,7 @@ mod tests {
     /// and `e` is on node 3, which is not ready. Each pod is its node's number, and then its
     /// claims, in upper case if it writes to them.
     fn plan(pods: &str, limits: Value) -> Option<Group> {
-        let nodes = [("1", "True"), ("2", "True"), ("3", "Unknown")].map(|(name, status)| {
+        let nodes = [("2", "True"), ("1", "True"), ("3", "Unknown")].map(|(name, status)| {
             let conditions = json!([{"type": "Ready", "status": status}]);
             typed(json!({"metadata": {"name": name}, "status": {"conditions": conditions}}))
         });

@@ -95,8 +95,12 @@ async fn prepare_pause(
     group: &mut Group,
     nodes: &mut Vec<NodeSteps>,
 ) -> anyhow::Result<Vec<Connection>> {
-    // Wait before looking for new pods, because a pod that stops is often replaced.
-    perform(nodes, &[Step::WaitForWriters]).await?;
+    // Wait before looking for new pods, because a pod that stops is often replaced. The step
+    // also reserves the pods. All snapshots visit the nodes in the order of their names, so two
+    // snapshots cannot each reserve a node for which the other waits.
+    for node in nodes.iter() {
+        node.perform(&[Step::WaitForWriters]).await?;
+    }
     let new_writers = group.find_new_writers(client).await?;
     let mut connections = Vec::new();
     for (node, assignment) in new_writers {

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{VolumeTransfers, open_volume_dir};
 use crate::layout::Layout;
-use crate::pause::{Pause, PodPauses};
+use crate::pause::{Pause, PodPauses, Reservation};
 use crate::volume::archive::{Round, TarArchiveWriter, TreeSnapshot};
 use crate::volume::local::StoredVolume;
 use crate::volume::mounts::{in_host_namespace, run_with_hang_timeout};
@@ -36,6 +36,8 @@ pub(super) struct Snapshot {
     assignment: Assignment,
     /// The copy of each volume, by the volume's name. Only blocking threads take this lock.
     copies: Mutex<BTreeMap<String, VolumeCopy>>,
+    /// Keeps other snapshots from pausing the writers, until the pause has ended.
+    reservations: Mutex<Vec<Reservation>>,
     pause: Mutex<Option<Pause>>,
     closed: CancellationToken,
 }
@@ -56,6 +58,7 @@ impl Drop for OpenSnapshot {
         let Some(snapshot) = self.transfers.snapshots.lock().remove(&self.id) else { return };
         snapshot.closed.cancel();
         snapshot.pause.lock().take();
+        snapshot.reservations.lock().clear();
         // Deleting a large copy takes a while.
         tokio::task::spawn_blocking(|| drop(snapshot));
     }
@@ -83,6 +86,7 @@ impl VolumeTransfers {
         let snapshot = Snapshot {
             assignment,
             copies: Mutex::new(copies),
+            reservations: Mutex::default(),
             pause: Mutex::default(),
             closed: CancellationToken::new(),
         };
@@ -100,10 +104,7 @@ impl VolumeTransfers {
         let mut outcome = Outcome::default();
         for step in steps {
             let result = match step {
-                Step::WaitForWriters => {
-                    let writers = &snapshot.assignment.writers;
-                    self.pauses.wait_until_pausable(writers, snapshot.pause_limit()).await
-                }
+                Step::WaitForWriters => snapshot.reserve_writers(&self.pauses).await,
                 Step::Pause => snapshot.pause_writers(&self.pauses).await,
                 Step::Flush => snapshot.flush_writers(&self.space.data_dir).await,
                 Step::Copy => snapshot.clone().copy_changes().await.map(|copied| outcome = copied),
@@ -140,6 +141,12 @@ impl Snapshot {
         self.assignment.pause_limit.min(LONGEST_PAUSE)
     }
 
+    async fn reserve_writers(&self, pauses: &PodPauses) -> anyhow::Result<()> {
+        let reservations = pauses.reserve(&self.assignment.writers, self.pause_limit()).await?;
+        *self.reservations.lock() = reservations;
+        Ok(())
+    }
+
     async fn pause_writers(&self, pauses: &PodPauses) -> anyhow::Result<()> {
         let pause = pauses.pause(&self.assignment.writers, self.pause_limit()).await?;
         *self.pause.lock() = Some(pause);
@@ -148,6 +155,8 @@ impl Snapshot {
 
     /// Returns whether the writers have stayed paused until now.
     async fn resume_writers(&self) -> bool {
+        // The reservations end when this function returns.
+        let _reservations = std::mem::take(&mut *self.reservations.lock());
         let Some(pause) = self.pause.lock().take() else { return false };
         pause.resume().await
     }
