@@ -44,7 +44,7 @@ pub(super) struct Entry<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Stamp {
     device: u64,
-    inode: u64,
+    pub(super) inode: u64,
     size: u64,
     pub(super) changed_at: SystemTime,
 }
@@ -107,6 +107,20 @@ impl Entry<'_> {
     /// Whether the file still has the stamp with which it was found.
     pub(super) fn is_unchanged(&self) -> io::Result<bool> {
         Ok(Stamp::of(&self.handle.metadata()?) == self.stamp())
+    }
+
+    /// Returns whether an NFS client has a write delegation for the file, and asks the client to
+    /// return it. This does not wait for the client.
+    pub(super) fn recall_delegation(&self) -> io::Result<bool> {
+        if !self.meta.is_file() {
+            return Ok(false);
+        }
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        match fs::open(descriptor_path(self.handle), flags, Mode::empty()) {
+            Ok(_) => Ok(false),
+            Err(Errno::WOULDBLOCK) => Ok(true),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Reads the entry's metadata for an archive. Also opens a regular file, unless it is a link to

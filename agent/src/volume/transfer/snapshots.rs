@@ -44,6 +44,7 @@ pub(super) struct Snapshot {
 
 struct VolumeCopy {
     stored: StoredVolume,
+    is_shared: bool,
     tree: TreeSnapshot,
 }
 
@@ -73,12 +74,13 @@ impl VolumeTransfers {
     ) -> anyhow::Result<OpenSnapshot> {
         let mut copies = BTreeMap::new();
         for name in &assignment.volumes {
-            let (_, stored) = self.read_exportable_volume(name).await?;
+            let (volume, stored) = self.read_exportable_volume(name).await?;
+            let is_shared = skiff_api::volume::is_shared(&volume);
             let half_of_disk = self.disk_budget_for(stored.clone()).await?.available_bytes / 2;
             let max_bytes = half_of_disk.min(assignment.max_bytes.unwrap_or(u64::MAX));
             let create = move || {
                 let tree = in_host_namespace(|| TreeSnapshot::new(&spool_dir(&stored), max_bytes))?;
-                Ok(VolumeCopy { stored, tree })
+                Ok(VolumeCopy { stored, is_shared, tree })
             };
             let copy = run_blocking(create).await.context("cannot create a temporary file")?;
             copies.insert(name.clone(), copy);
@@ -202,17 +204,27 @@ impl Snapshot {
                     false => Ok(()),
                 }
             };
+            let mut copies = self.copies.lock();
+            let recall_started = Instant::now();
+            for copy in copies.values_mut().filter(|copy| copy.is_shared) {
+                if let Some(root) = open_volume_dir(&copy.stored)? {
+                    copy.tree.recall_delegations(&root, &check_cancelled)?;
+                }
+            }
+            let recall_time = recall_started.elapsed();
+
             let mut round = match deadline {
                 Some(_) => Round::paused(&check_cancelled),
                 None => Round::live(&check_cancelled),
             };
-            for copy in self.copies.lock().values_mut() {
+            for copy in copies.values_mut() {
                 // A volume has no directory until its first pod starts.
                 if let Some(root) = open_volume_dir(&copy.stored)? {
                     copy.tree.copy_changes(root, &mut round)?;
                 }
             }
             let Round { has_changes, copy_time, .. } = round;
+            let copy_time = copy_time.saturating_add(recall_time);
             Ok(Outcome { has_changes, copy_time, is_too_late: false })
         };
         Ok(run_blocking(copy).await?)

@@ -12,6 +12,7 @@
 //! whole tree, the files that have been unchanged for longest stay in their place. If such a file
 //! changes before the archive is written, writing the archive fails.
 
+mod delegations;
 mod mappings;
 mod spool;
 
@@ -100,6 +101,21 @@ impl TreeSnapshot {
     pub(crate) fn new(spool_dir: &Path, max_bytes: u64) -> io::Result<Self> {
         let spool = Spool::create(spool_dir, max_bytes)?;
         Ok(Self { root: None, records: Vec::new(), spool, max_spooled_age: None })
+    }
+
+    /// Makes the next round see all writes that NFS clients have sent to the tree `root`. Call this
+    /// before the round begins, because it can give files a new stamp.
+    pub(crate) fn recall_delegations(
+        &mut self,
+        root: &File,
+        check_cancelled: &dyn Fn() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let inodes = delegations::recall_all(root, check_cancelled)?;
+        // A file may keep its stamp if the client's clock is slow, so copy the file in any case.
+        for record in &mut self.records {
+            record.is_reliable &= !inodes.contains(&record.stamp.inode);
+        }
+        Ok(())
     }
 
     /// Copies the entries of the tree `root` that have changed since the previous round.

@@ -135,6 +135,38 @@ for line in sys.stdin:
 }
 
 #[test]
+fn a_delegated_file_is_recalled_and_copied_again() {
+    // The kernel implements a delegation as a lease. The holder writes when it is asked to return it.
+    const HOLDER: &str = "
+import fcntl, os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGIO])
+file = os.open('file', os.O_RDWR)
+fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+print(flush=True)
+signal.sigtimedwait([signal.SIGIO], 60)
+if sys.argv[1]:
+    os.write(file, sys.argv[1].encode())";
+    for (cached_write, expected) in [("", "0"), ("1", "1")] {
+        let mut scene = Scene::new("/var/tmp", "printf 0 > file", PLENTY);
+        scene.copy_live();
+        let mut holder = Command::new("python3")
+            .args(["-c", HOLDER, cached_write])
+            .current_dir(scene.tree.path())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        BufReader::new(holder.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+
+        let root = File::open(scene.tree.path()).unwrap();
+        scene.snapshot.recall_delegations(&root, &|| Ok(())).unwrap();
+        assert!(scene.copy(Round::paused(&|| Ok(()))).unwrap(), "the stamp proves nothing");
+        let copy = std::fs::read_to_string(scene.unpack().unwrap().path().join("file")).unwrap();
+        assert_eq!(copy, expected);
+        assert!(holder.wait().unwrap().success());
+    }
+}
+
+#[test]
 fn without_room_only_the_changing_files_are_copied() {
     let mut scene = Scene::new("/var/tmp", "head -c 20M /dev/urandom > film; echo a > log", 0);
     scene.copy_live();
