@@ -27,7 +27,7 @@ use tokio::sync::{Notify, watch};
 use tracing::{debug, warn};
 
 use super::{CALL_TIMEOUT, Docker, errors::to_runtime_error};
-use crate::runtime::{Container, Result, Runtime, RuntimeError, State, lost, processes};
+use crate::runtime::{Container, Result, Runtime, RuntimeError, State, labels, lost, processes};
 
 /// The time that Docker gets to report an exit by itself. A busy Docker needs several seconds, for
 /// example if a hundred pods stop at once. After each question to Docker, the agent waits twice as
@@ -55,8 +55,8 @@ pub(super) struct Watchlist {
     pids: Mutex<BTreeMap<String, i32>>,
     /// The IDs of the containers in `pids` that are marked as lost.
     lost_ids: watch::Sender<BTreeSet<String>>,
-    /// When the first process of a container had gone, by the container's ID. An entry exists only
-    /// if the agent noticed the exit before Docker reported it, and lasts as long as the container.
+    /// When the first process of a container had gone, by the container's ID. The time is an
+    /// estimate if Docker reported the exit first. An entry lasts as long as the container.
     gone_at: Mutex<BTreeMap<String, Timestamp>>,
     /// The processes that [`Docker::watch_for_missed_exits`] does not watch yet.
     new_processes: Mutex<Vec<Process>>,
@@ -282,6 +282,10 @@ impl Docker {
     /// Marks an inspected container as lost if Docker has given up on it, and reports a success.
     pub(super) async fn mark_if_success_is_guessed(&self, container: &mut Container) {
         let gone_at = self.watchlist.gone_at.lock().get(&container.id).copied();
+        let gone_at = match gone_at {
+            Some(gone_at) => Some(gone_at),
+            None => Box::pin(self.estimate_unseen_exit(container)).await,
+        };
         let Some(gone_at) = gone_at else { return };
         let is_marked = lost::lost_since(container).is_some();
         if is_marked || !guessed_exit::is_guessed_success(container, gone_at) {
@@ -297,6 +301,31 @@ impl Docker {
         if let Err(error) = self.rename(&container.id, &container.name).await {
             debug!(%error, id = container.id, "cannot save the mark of a lost container");
         }
+    }
+
+    /// Estimates `gone_at` for a success that the agent has not witnessed. If Docker shuts down, the
+    /// pod's sandbox exits at once, and so its time shows when Docker began to stop the container.
+    async fn estimate_unseen_exit(&self, container: &Container) -> Option<Timestamp> {
+        let State::Exited { exit_code: 0, finished, .. } = container.state else { return None };
+        let cache = self.container_cache.as_ref()?;
+        if !cache.is_on_this_node(container)
+            || container.label(labels::CONTAINER) == labels::SANDBOX
+        {
+            return None;
+        }
+        let mut selector = cache.node_labels.clone();
+        selector.insert(labels::POD_UID.into(), container.label(labels::POD_UID).into());
+        selector.insert(labels::CONTAINER.into(), labels::SANDBOX.into());
+        selector.insert(labels::ATTEMPT.into(), container.label(labels::SANDBOX_ATTEMPT).into());
+
+        let mut gone_at = finished;
+        for id in self.ids(&selector).await.ok()? {
+            if let State::Exited { finished, .. } = self.inspect(&id).await.ok()?.state {
+                gone_at = gone_at.min(finished);
+            }
+        }
+        self.watchlist.gone_at.lock().insert(container.id.clone(), gone_at);
+        Some(gone_at)
     }
 
     async fn rename(&self, id: &str, name: &str) -> Result<()> {

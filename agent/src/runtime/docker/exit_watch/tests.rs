@@ -10,7 +10,6 @@ use tokio::task::JoinSet;
 use super::*;
 use crate::layout::Layout;
 use crate::runtime::docker::mock_server;
-use crate::runtime::labels;
 
 const NAME: &str = "skiff_i_web_shop_default_uid_0";
 
@@ -147,6 +146,43 @@ async fn a_success_counts_only_if_it_has_the_time_of_the_exit() {
             json!({"Status": "exited", "ExitCode": 0, "FinishedAt": finished.to_string()});
         assert_eq!(fixture.exit_code().await, Some(expected));
         assert_eq!(fixture.mock.lock().name.contains("LOST-"), expected == 137);
+    }
+}
+
+#[tokio::test]
+async fn an_unseen_success_is_a_guess_if_it_is_a_stop_timeout_later_than_the_sandbox() {
+    let exited_at = |second| {
+        let finished = Timestamp::from_second(second).unwrap().to_string();
+        json!({"Status": "exited", "ExitCode": 0, "FinishedAt": finished})
+    };
+    let running = json!({"Running": true, "Pid": 1});
+    for (sandbox, expected) in
+        [(exited_at(970), 137), (exited_at(999), 0), (exited_at(2000), 0), (running, 0)]
+    {
+        let respond = move |uri: &http::Uri| {
+            let (id, name, state) = match uri.path().rsplit('/').nth(1) {
+                Some("containers") => return (200, json!([{"Id": "s"}])),
+                Some("s") => ("s", labels::SANDBOX, sandbox.clone()),
+                _ => ("c", "job", exited_at(1000)),
+            };
+            let mut labels = labels::of_node("i", "n");
+            labels.insert(labels::POD_UID.into(), "uid".into());
+            labels.insert(labels::CONTAINER.into(), name.into());
+            labels.insert(labels::STOP_TIMEOUT.into(), "30".into());
+            (200, json!({"Id": id, "Name": NAME, "State": state, "Config": {"Labels": labels}}))
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("docker.sock");
+        let mut tasks = JoinSet::new();
+        tasks.spawn(mock_server::serve(tokio::net::UnixListener::bind(&socket).unwrap(), respond));
+
+        let node_labels = labels::of_node("i", "n");
+        let docker = Docker::new(socket).with_container_cache(node_labels, Layout::of(dir.path()));
+        let state = docker.inspect("c").await.unwrap().state;
+        assert!(
+            matches!(state, State::Exited { exit_code, .. } if exit_code == expected),
+            "{state:?}"
+        );
     }
 }
 
