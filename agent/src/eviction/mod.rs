@@ -261,9 +261,7 @@ impl Evictor {
         let mut count = 0;
         for container in &containers {
             let id = &container.id;
-            if !dead.contains(id)
-                || !Box::pin(self.save_stranded_files(container, &containers)).await
-            {
+            if !dead.contains(id) || Box::pin(self.awaits_rescue(container)).await {
                 continue;
             }
             match self.runtime.remove(id).await {
@@ -281,13 +279,14 @@ impl Evictor {
         Ok(count)
     }
 
-    /// Saves the files that the user expects on a volume, but that Docker would delete with
-    /// `container`. Returns false if that fails, so that the container must be kept.
-    async fn save_stranded_files(&self, container: &Container, containers: &[Container]) -> bool {
+    /// Whether Docker would delete files with `container` that the user expects on a volume. Only the
+    /// pod's worker saves such files, because the copy needs disk space and can take any time.
+    async fn awaits_rescue(&self, container: &Container) -> bool {
         let pod_dir = self.config.pod_dir(container.label(labels::POD_UID));
-        let Some(rescuer) = Rescuer::new(self.runtime.as_ref(), pod_dir, None) else { return true };
-        let saved = rescuer.save_files(container, containers).await;
-        saved.inspect_err(|error| warn!(%error, "cannot save a container's files")).is_ok()
+        let Some(rescuer) = Rescuer::new(self.runtime.as_ref(), pod_dir, None) else {
+            return false;
+        };
+        rescuer.may_have_files(container).await
     }
 
     /// Removes the files of an evicted pod if none of its containers is running. Returns whether
@@ -310,7 +309,7 @@ impl Evictor {
         }
         // The rescue needs the pod's directory to find the pod's volumes.
         for container in &containers {
-            if !Box::pin(self.save_stranded_files(container, &containers)).await {
+            if Box::pin(self.awaits_rescue(container)).await {
                 return Ok(false);
             }
         }

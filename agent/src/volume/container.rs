@@ -40,7 +40,7 @@ pub async fn container_mounts(
             _ => None,
         };
         let subject = if sub_path.is_some() { "subPath for volumeMount" } else { "volumeMount" };
-        let bind_dir = pod_dir.join("subpaths").join(&mount.name).join(&container.name);
+        let bind_dir = bind_dir_of(pod_dir, &mount.name, &container.name);
         let target = normalize_mount_path(&mount.mount_path);
         // A projected volume, such as a ConfigMap or Secret, is read-only for containers. The agent
         // can still create directories in it.
@@ -96,6 +96,12 @@ pub async fn container_mounts(
             .map_err(|error| config_error(format!("{failed}: {error}")))?;
     }
     Ok(resolved_mounts)
+}
+
+/// Returns the directory for a container's bind mounts of one volume. Each bind mount there is named
+/// after its index in the container's `volumeMounts`.
+pub(super) fn bind_dir_of(pod_dir: &Path, volume: &str, container: &str) -> PathBuf {
+    pod_dir.join("subpaths").join(volume).join(container)
 }
 
 /// Prepares one part of a `volumeMount`. `bind_target` is a free path for a bind mount.

@@ -25,7 +25,7 @@ use crate::volume::declared::{
     ClaimDirectory, ContainerMountTable, CopySource, is_persistent_storage,
     normalize_container_path, storage_mount_at, volume_name_at,
 };
-use crate::volume::rescue::save_mounts;
+use crate::volume::rescue::{is_read_only, save_mounts};
 
 /// The reason of a warning Event about a directory that the image declares as `VOLUME`. The Event
 /// says that the directory's files are not stored on the pod's persistent volume, and can be lost.
@@ -209,10 +209,13 @@ impl NewContainer<'_> {
             {
                 continue;
             }
+            let advice = match directory.filter(|directory| !directory.is_read_only()) {
+                Some(_) => "Skiff copies them before it removes that container",
+                None => "copy them before the container restarts again or the pod is deleted",
+            };
             let message = format!(
-                "the pod's volume may lack the previous container's files in {path:?}; copy them \
-                 from {host_dir:?} on the node before the container restarts again or the pod is \
-                 deleted"
+                "the pod's volume may lack the previous container's files in {path:?}, which are \
+                 in {host_dir:?} on the node; {advice}"
             );
             self.record_warning(NOT_ON_CLAIM, message);
         }
@@ -311,10 +314,20 @@ pub(super) async fn warn_of_anonymous_volumes(ctx: &Context, pod: &Pod, containe
         let Some(volume) = volume_name_at(&desired, root.as_deref(), &path).await else { continue };
         let hides_storage = storage_volume_names(pod).any(|storage_name| *storage_name == volume);
         if hides_storage {
+            let mount = storage_mount_at(pod, &desired, &normalize_container_path(&path));
+            let advice = if mount.is_some_and(|mount| !is_read_only(pod, mount)) {
+                "Skiff copies the files before it removes the container; to move them to the \
+                 volume, scale the workload to 0, wait until its pods are gone, and scale it up"
+                    .to_owned()
+            } else {
+                format!(
+                    "the files are deleted with the container; to keep them, copy them, and add a \
+                     writable volumeMount with a subPath at exactly {path:?}"
+                )
+            };
             let message = format!(
                 "the image's VOLUME {path:?} is not on the volume {volume:?} but in {dir:?} on the \
-                 node, which is deleted with the container; back up its files, and add a \
-                 volumeMount with a subPath at exactly {path:?}"
+                 node; {advice}"
             );
             ctx.recorder.pod(pod, Some(name), Severity::Warning, NOT_ON_CLAIM, message);
         }

@@ -1,16 +1,22 @@
-//! Copies the files of an anonymous Docker volume to the claim that the volume hides.
+//! Copies the files of an anonymous Docker volume to the claim that the volume hides. If the claim
+//! cannot take the files, they are kept in a directory of the node.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::VolumeMount;
+use skiff_files::progress::size;
 
+use crate::layout::Layout;
+use crate::tree_size::TreeSize;
+use crate::volume::data_dir_of;
 use crate::volume::declared::normalize_container_path;
 use crate::volume::first_copy::{self, CopySource};
 use crate::volume::hanging::check_mount_responds;
 use crate::volume::marks::prepared_volume_marker_path;
-use crate::volume::mounts::{RESPONSE_TIMEOUT, run_with_hang_timeout};
+use crate::volume::mounts::{RESPONSE_TIMEOUT, ensure_dir, run_with_hang_timeout};
+use crate::volume::record::{Record, pod_uid_of};
 
 /// With these errors, the claim can never take the files, so another attempt is useless.
 const PERMANENT_ERRORS: [ErrorKind; 3] =
@@ -26,64 +32,119 @@ pub(super) enum Destination {
     Beside,
 }
 
-/// An anonymous volume of a container that no longer runs.
-pub(super) struct AnonymousVolume<'a> {
-    pub(super) container_id: &'a str,
+/// An anonymous volume below the mount point of a claim.
+pub(super) struct AnonymousVolume {
+    pub(super) container_id: String,
     /// The volume's path in the container.
-    pub(super) path: &'a Path,
+    pub(super) path: PathBuf,
     /// The volume's directory on the host.
-    pub(super) host_dir: &'a Path,
+    pub(super) host_dir: PathBuf,
+    pub(super) claim_mount: VolumeMount,
+    /// The bind mount of the directory that the mount's `subPathExpr` has named, if it still exists.
+    pub(super) expanded_sub_path: Option<PathBuf>,
 }
 
-/// Copies the files of `volume` to the claim that its container mounts with `claim_mount`. Returns
-/// the directory of the copy, relative to the claim's root. Returns `None` if nothing was copied.
-pub(super) async fn copy_to_claim(
-    volume: AnonymousVolume<'_>,
-    pod_dir: &Path,
-    claim_mount: &VolumeMount,
-    mut destination: Destination,
-) -> io::Result<Option<PathBuf>> {
-    let marker = prepared_volume_marker_path(pod_dir, &claim_mount.name);
-    let Ok(root) = marker.read_link() else { return Ok(None) };
-    let mount_point = normalize_container_path(&claim_mount.mount_path);
-    let Ok(below_mount) = volume.path.strip_prefix(mount_point) else { return Ok(None) };
-    let hidden = Path::new(claim_mount.sub_path.as_deref().unwrap_or_default()).join(below_mount);
-    if claim_mount.sub_path_expr.as_deref().is_some_and(|expression| !expression.is_empty()) {
-        // The value of the expression is unknown here, so `hidden` is not the real directory.
-        destination = Destination::Beside;
-    }
+/// The place of a rescue's copy.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Saved {
+    /// The path is relative to the claim's root, or to the directory of its `subPathExpr`.
+    OnClaim(PathBuf),
+    OnNode(PathBuf),
+}
 
-    let short_id = volume.container_id.get(..12).unwrap_or(volume.container_id);
-    let beside = hidden.with_added_extension(format!("rescued-{short_id}"));
-    let source = CopySource { dir: volume.host_dir.to_owned(), image_id: None };
-    let rescue = Rescue { root, hidden, beside, source };
-
-    match rescue.run(destination).await {
-        Err(error) if PERMANENT_ERRORS.contains(&error.kind()) => {
-            tracing::warn!(%error, path = ?volume.path, "cannot copy an image's VOLUME to its claim");
-            Ok(None)
+impl AnonymousVolume {
+    pub(super) async fn has_files(&self) -> io::Result<bool> {
+        let has_entry = |dir: &Path| Ok(dir.read_dir()?.next().is_some());
+        match run_with_hang_timeout(&self.host_dir, RESPONSE_TIMEOUT, has_entry).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            result => result,
         }
-        result => result,
+    }
+
+    /// Copies the files, whose container must not run. Returns `None` if nothing was copied.
+    pub(super) async fn save(
+        &self,
+        pod_dir: &Path,
+        destination: Destination,
+    ) -> io::Result<Option<Saved>> {
+        // Do not touch the claim if there are no files. The user can then end the wait for a broken
+        // claim by moving the files away.
+        if !self.has_files().await? {
+            return Ok(None);
+        }
+        match self.copy_to_claim(pod_dir, destination).await {
+            Err(error) if PERMANENT_ERRORS.contains(&error.kind()) => {
+                tracing::warn!(%error, path = ?self.path, "cannot copy a VOLUME to its claim");
+                Ok(self.copy_to_node(pod_dir).await?.map(Saved::OnNode))
+            }
+            copied => Ok(copied?.map(Saved::OnClaim)),
+        }
+    }
+
+    async fn copy_to_claim(
+        &self,
+        pod_dir: &Path,
+        mut destination: Destination,
+    ) -> io::Result<Option<PathBuf>> {
+        let mount = &self.claim_mount;
+        let mut root = find_mounted_volume(pod_dir, &mount.name).await?;
+        let mount_point = normalize_container_path(&mount.mount_path);
+        let below_mount = self.path.strip_prefix(mount_point).map_err(io::Error::other)?;
+        let hidden = Path::new(mount.sub_path.as_deref().unwrap_or_default()).join(below_mount);
+        if let Some(expanded) = &self.expanded_sub_path {
+            root.clone_from(expanded);
+        } else if mount.sub_path_expr.as_deref().is_some_and(|text| !text.is_empty()) {
+            // The value of the expression is unknown, so `hidden` is not the real directory.
+            destination = Destination::Beside;
+        }
+        self.rescue_to(root, hidden, 1).run(destination).await
+    }
+
+    async fn copy_to_node(&self, pod_dir: &Path) -> io::Result<Option<PathBuf>> {
+        let kept = Layout::of(data_dir_of(pod_dir)).kubelet_dir().join("kept");
+        let root = kept.join(&self.claim_mount.name).join(pod_uid_of(pod_dir));
+        let create = |dir: &Path| ensure_dir(dir, 0o700);
+        run_with_hang_timeout(&root, RESPONSE_TIMEOUT, create).await?;
+
+        let name = PathBuf::from(self.path.to_string_lossy().trim_start_matches('/'));
+        // The node needs its disk for other things too, so use at most half of the free space.
+        let copied = self.rescue_to(root.clone(), name, 2).run(Destination::Beside).await?;
+        Ok(copied.map(|directory| root.join(directory)))
+    }
+
+    fn rescue_to(&self, root: PathBuf, hidden: PathBuf, space_factor: u64) -> Rescue {
+        let short_id = self.container_id.get(..12).unwrap_or(&self.container_id);
+        let beside = hidden.with_added_extension(format!("rescued-{short_id}"));
+        let source = CopySource { dir: self.host_dir.clone(), image_id: None };
+        Rescue { root, hidden, beside, source, space_factor }
     }
 }
 
-/// The directories of one rescue. `hidden` and `beside` are relative to the claim's `root`.
+/// Returns the directory of the pod's volume `name`. Fails with `NotFound` if the volume is no
+/// longer mounted, for example after a reboot. Files in its empty mount point would get lost.
+async fn find_mounted_volume(pod_dir: &Path, name: &str) -> io::Result<PathBuf> {
+    // A `hostPath` volume has no record.
+    let record = Record::read_all(pod_dir)?.into_iter().find(|record| record.volume == name);
+    if let Some(ready) = record.and_then(|record| record.ready)
+        && !ready.is_volume_still_set_up().await
+    {
+        return Err(io::Error::new(ErrorKind::NotFound, "the volume is not mounted"));
+    }
+    prepared_volume_marker_path(pod_dir, name).read_link()
+}
+
+/// The directories of one rescue. `hidden` and `beside` are relative to `root`.
 struct Rescue {
     root: PathBuf,
     hidden: PathBuf,
     beside: PathBuf,
     source: CopySource,
+    /// The free space must be this multiple of the files' size.
+    space_factor: u64,
 }
 
 impl Rescue {
     async fn run(self, destination: Destination) -> io::Result<Option<PathBuf>> {
-        // Do not touch the claim if there are no files. The user can then end the wait for a broken
-        // claim by moving the files away.
-        let is_empty = |dir: &Path| Ok(dir.read_dir()?.next().is_none());
-        if run_with_hang_timeout(&self.source.dir, RESPONSE_TIMEOUT, is_empty).await? {
-            return Ok(None);
-        }
-
         // The copy has no timeout, because the files may have any size. So it would wait forever
         // for a file server that is down.
         check_mount_responds(&self.root).await?;
@@ -103,6 +164,7 @@ impl Rescue {
             return Ok(None);
         }
 
+        self.check_space()?;
         if destination == Destination::HiddenDirectory {
             self.fill_if_new(&self.hidden)?;
             if self.is_in_hidden_directory() {
@@ -111,6 +173,21 @@ impl Rescue {
         }
         self.fill_if_new(&self.beside)?;
         Ok(Some(self.beside))
+    }
+
+    /// Without this check, each further attempt would fill the disk for a moment.
+    fn check_space(&self) -> io::Result<()> {
+        let needed = TreeSize::measure(&self.source.dir)?.bytes.saturating_mul(self.space_factor);
+        let disk = rustix::fs::statvfs(&self.root)?;
+        if disk.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
+            return Err(ErrorKind::ReadOnlyFilesystem.into());
+        }
+        // Some FUSE file systems report no size at all.
+        if disk.f_blocks == 0 || needed <= disk.f_bavail.saturating_mul(disk.f_frsize) {
+            return Ok(());
+        }
+        let message = format!("{:?} needs {} of free space", self.root, size(needed));
+        Err(io::Error::new(ErrorKind::StorageFull, message))
     }
 
     fn is_in_hidden_directory(&self) -> bool {
@@ -128,6 +205,49 @@ mod tests {
 
     use super::*;
     use crate::volume::marks::mark_volume_as_prepared;
+    use crate::volume::record::Ready;
+
+    /// A pod with a claim at `/db`, and with a file in an anonymous volume at `/db/data`.
+    struct Scene {
+        pod_dir: PathBuf,
+        claim: PathBuf,
+        volume: AnonymousVolume,
+        _dir: tempfile::TempDir,
+    }
+
+    impl Scene {
+        fn new() -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            let [pod_dir, claim, host_dir] =
+                ["pods/uid", "claim", "anonymous"].map(|name| dir.path().join(name));
+            for path in [&pod_dir, &claim.join("data"), &host_dir] {
+                fs::create_dir_all(path).unwrap();
+            }
+            mark_volume_as_prepared(&pod_dir, "db", &claim).unwrap();
+            fs::write(host_dir.join("table"), "rows").unwrap();
+            let claim_mount =
+                VolumeMount { name: "db".into(), mount_path: "/db".into(), ..Default::default() };
+            let volume = AnonymousVolume {
+                container_id: "abc".into(),
+                path: "/db/data".into(),
+                host_dir,
+                claim_mount,
+                expanded_sub_path: None,
+            };
+            Self { pod_dir, claim, volume, _dir: dir }
+        }
+
+        /// Saves the files twice, and returns the result of the first attempt.
+        async fn save(&self, destination: Destination) -> Saved {
+            let saved = self.volume.save(&self.pod_dir, destination).await.unwrap();
+            assert_eq!(self.volume.save(&self.pod_dir, destination).await.unwrap(), None);
+            saved.unwrap()
+        }
+
+        fn read(&self, file: &str) -> String {
+            fs::read_to_string(self.claim.join(file)).unwrap()
+        }
+    }
 
     #[tokio::test]
     async fn files_reach_the_claim_and_overwrite_nothing() {
@@ -138,29 +258,62 @@ mod tests {
             ("an earlier run of the container", None, Destination::Beside, beside),
         ];
         for (name, existing, destination, expected_file) in cases {
-            let pod_dir = tempfile::tempdir().unwrap();
-            let claim = tempfile::tempdir().unwrap();
-            let anonymous = tempfile::tempdir().unwrap();
-            mark_volume_as_prepared(pod_dir.path(), "db", claim.path()).unwrap();
-            fs::write(anonymous.path().join("table"), "rows").unwrap();
-            fs::create_dir(claim.path().join("data")).unwrap();
+            let scene = Scene::new();
             if let Some(text) = existing {
-                fs::write(claim.path().join("data/table"), text).unwrap();
+                fs::write(scene.claim.join("data/table"), text).unwrap();
             }
-
-            let mount =
-                VolumeMount { name: "db".into(), mount_path: "/db".into(), ..Default::default() };
-            for is_first_attempt in [true, false] {
-                let path = Path::new("/db/data");
-                let volume =
-                    AnonymousVolume { container_id: "abc", path, host_dir: anonymous.path() };
-                let copy =
-                    copy_to_claim(volume, pod_dir.path(), &mount, destination).await.unwrap();
-                assert_eq!(copy.is_some(), is_first_attempt, "{name}");
-            }
-            let read = |file: &str| fs::read_to_string(claim.path().join(file)).unwrap();
-            assert_eq!(read(expected_file), "rows", "{name}");
-            assert!(existing.is_none_or(|text| read("data/table") == text), "{name}");
+            scene.save(destination).await;
+            assert_eq!(scene.read(expected_file), "rows", "{name}");
+            assert!(existing.is_none_or(|text| scene.read("data/table") == text), "{name}");
         }
+    }
+
+    #[tokio::test]
+    async fn files_reach_the_directory_of_a_sub_path_expression() {
+        for (is_bound, expected) in [(true, "db-0/data/table"), (false, "data.rescued-abc/table")] {
+            let mut scene = Scene::new();
+            let expanded = scene.claim.join("db-0");
+            fs::create_dir(&expanded).unwrap();
+            scene.volume.claim_mount.sub_path_expr = Some("$(POD)".into());
+            scene.volume.expanded_sub_path = is_bound.then_some(expanded);
+            scene.save(Destination::HiddenDirectory).await;
+            assert_eq!(scene.read(expected), "rows");
+        }
+    }
+
+    #[tokio::test]
+    async fn files_stay_on_the_node_if_the_claim_is_not_mounted() {
+        let scene = Scene::new();
+        let ready = Ready {
+            path: scene.claim.clone(),
+            read_only: false,
+            is_block: false,
+            is_mount: true,
+            mount_flags: Vec::new(),
+            group: None,
+            boot_id: "an earlier boot".into(),
+        };
+        let record = Record {
+            volume: "db".into(),
+            plugin: "nfs".into(),
+            persistent: None,
+            ready: Some(ready),
+        };
+        record.write(&scene.pod_dir).await.unwrap();
+
+        let saved = scene.save(Destination::HiddenDirectory).await;
+        let Saved::OnNode(directory) = saved else { panic!("{saved:?}") };
+        assert_eq!(fs::read_to_string(directory.join("table")).unwrap(), "rows");
+        assert!(!scene.claim.join("data/table").exists());
+    }
+
+    #[tokio::test]
+    async fn a_copy_without_enough_space_does_not_begin() {
+        let scene = Scene::new();
+        fs::write(scene.volume.host_dir.join("index"), [1; 8192]).unwrap();
+        let rescue = scene.volume.rescue_to(scene.claim.clone(), "data".into(), u64::MAX);
+        let error = rescue.run(Destination::HiddenDirectory).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::StorageFull);
+        assert!(!scene.claim.join("data/table").exists());
     }
 }

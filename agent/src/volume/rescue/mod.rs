@@ -20,10 +20,12 @@ use k8s_openapi::api::core::v1::{self as v1, Pod, PodSpec};
 use skiff_api::pod::{container_named, spec};
 use skiff_files::Access;
 
+use super::container::bind_dir_of;
 use super::declared::{is_persistent_storage, normalize_container_path, storage_mount_at};
-use super::run_blocking;
+use super::marks::prepared_volume_marker_path;
+use super::{is_read_only_claim, mounts, run_blocking};
 use crate::runtime::{Container, Runtime, RuntimeError, State, labels};
-use copy::{AnonymousVolume, Destination, copy_to_claim};
+use copy::{AnonymousVolume, Destination, Saved};
 
 const MOUNTS_FILE: &str = "mounts.json";
 
@@ -58,12 +60,63 @@ impl<'a> Rescuer<'a> {
         containers: &[Container],
     ) -> Result<Vec<String>, RuntimeError> {
         let mut messages = Vec::new();
+        for volume in self.find_anonymous_volumes(container).await? {
+            if container.is_running() {
+                // The files must not change during the copy.
+                self.runtime.stop(&container.id, Duration::ZERO).await?;
+            }
+
+            let AnonymousVolume { path, host_dir, claim_mount, .. } = &volume;
+            let volume_name = &claim_mount.name;
+            let destination = self.choose_destination(container, containers);
+            let saved = volume.save(&self.pod_dir, destination).await.map_err(|error| {
+                RuntimeError::Refused(format!(
+                    "cannot copy the image's VOLUME {path:?} to the volume {volume_name:?}: \
+                     {error}; Skiff keeps the container until you repair the volume, or move the \
+                     files out of {host_dir:?} on the node"
+                ))
+            })?;
+            let place = match saved {
+                None => continue,
+                Some(Saved::OnClaim(dir)) => format!("the directory {dir:?} of that volume"),
+                Some(Saved::OnNode(dir)) => format!(
+                    "{dir:?} on the node, because it cannot write to that volume; move or delete \
+                     the files there"
+                ),
+            };
+            let message = format!(
+                "the image's VOLUME {path:?} was not on the volume {volume_name:?}, so Skiff has \
+                 copied its files to {place}"
+            );
+            tracing::warn!(pod = container.label(labels::POD_NAME), "{message}");
+            messages.push(message);
+        }
+        Ok(messages)
+    }
+
+    /// Returns whether `container` may have stranded files. This does not touch the pod's claims.
+    pub(crate) async fn may_have_files(&self, container: &Container) -> bool {
+        let Ok(volumes) = self.find_anonymous_volumes(container).await else { return true };
+        for volume in volumes {
+            if volume.has_files().await.unwrap_or(true) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Finds the container's anonymous volumes that hide a part of a claim.
+    async fn find_anonymous_volumes(
+        &self,
+        container: &Container,
+    ) -> Result<Vec<AnonymousVolume>, RuntimeError> {
+        let mut found = Vec::new();
         let desired = container_named(&self.pod, container.label(labels::CONTAINER));
         let Some(desired) = desired.filter(|_| container.state != State::Created) else {
-            return Ok(messages);
+            return Ok(found);
         };
         let anonymous_volumes = match self.runtime.anonymous_volumes(&container.id).await {
-            Err(RuntimeError::NotFound(_)) => return Ok(messages),
+            Err(RuntimeError::NotFound(_)) => return Ok(found),
             result => result?,
         };
 
@@ -71,36 +124,35 @@ impl<'a> Rescuer<'a> {
             let path = normalize_container_path(&path);
             let Some(mount) = storage_mount_at(&self.pod, &desired, &path) else { continue };
             let is_mount_point = normalize_container_path(&mount.mount_path) == path;
-            if mount.read_only == Some(true) || is_mount_point {
+            // The marker goes with the volume's teardown, which follows a successful rescue.
+            let is_set_up = prepared_volume_marker_path(&self.pod_dir, &mount.name).is_symlink();
+            if is_read_only(&self.pod, mount) || is_mount_point || !is_set_up {
                 continue;
             }
-            if container.is_running() {
-                // The files must not change during the copy.
-                self.runtime.stop(&container.id, Duration::ZERO).await?;
-            }
-
-            let volume =
-                AnonymousVolume { container_id: &container.id, path: &path, host_dir: &host_dir };
-            let destination = self.choose_destination(container, containers);
-            let volume_name = &mount.name;
-            let copied = copy_to_claim(volume, &self.pod_dir, mount, destination).await;
-            let directory = copied.map_err(|error| {
-                RuntimeError::Refused(format!(
-                    "cannot copy the image's VOLUME {path:?} to the volume {volume_name:?}: \
-                     {error}; Skiff keeps the container until you repair the volume, or move the \
-                     files out of {host_dir:?} on the node"
-                ))
-            })?;
-            let Some(directory) = directory else { continue };
-
-            let message = format!(
-                "the image's VOLUME {path:?} was not on the volume {volume_name:?}, so Skiff has \
-                 copied its files to the directory {directory:?} of that volume"
-            );
-            tracing::warn!(pod = container.label(labels::POD_NAME), "{message}");
-            messages.push(message);
+            let expanded_sub_path = self.find_expanded_sub_path(&desired, mount).await;
+            found.push(AnonymousVolume {
+                container_id: container.id.clone(),
+                path,
+                host_dir,
+                claim_mount: mount.clone(),
+                expanded_sub_path,
+            });
         }
-        Ok(messages)
+        Ok(found)
+    }
+
+    /// Returns the bind mount through which the container got the directory of a `subPathExpr`.
+    async fn find_expanded_sub_path(
+        &self,
+        desired: &v1::Container,
+        mount: &v1::VolumeMount,
+    ) -> Option<PathBuf> {
+        if mount.sub_path_expr.as_deref().is_none_or(str::is_empty) {
+            return None;
+        }
+        let index = desired.volume_mounts.as_ref()?.iter().rposition(|other| other == mount)?;
+        let path = bind_dir_of(&self.pod_dir, &mount.name, &desired.name).join(index.to_string());
+        mounts::is_mounted(&path).await.unwrap_or(false).then_some(path)
     }
 
     /// Only the last run of a main container has the files that the next container should see.
@@ -120,6 +172,16 @@ impl<'a> Rescuer<'a> {
             Destination::Beside
         }
     }
+}
+
+/// Whether the pod asks for a read-only volume. It then expects no files there, so none are saved.
+pub(crate) fn is_read_only(pod: &Pod, mount: &v1::VolumeMount) -> bool {
+    let mut volumes = spec(pod).volumes.iter().flatten();
+    let volume = volumes.find(|volume| volume.name == mount.name);
+    let nfs = volume.and_then(|volume| volume.nfs.as_ref());
+    mount.read_only == Some(true)
+        || volume.is_some_and(is_read_only_claim)
+        || nfs.is_some_and(|nfs| nfs.read_only == Some(true))
 }
 
 /// Saves the pod's volumes and mounts in its directory, for a later [`Rescuer`].
@@ -194,6 +256,7 @@ mod tests {
             let container = runtime.inspect(&id).await.unwrap();
 
             let rescuer = Rescuer::new(&runtime, pod_dir.path().to_owned(), None).unwrap();
+            assert_eq!(rescuer.may_have_files(&container).await, is_saved, "{source}");
             rescuer.save_files(&container, &[]).await.unwrap();
             assert_eq!(volume.path().join("data/table").exists(), is_saved, "{source}");
             assert_eq!(runtime.inspect(&id).await.unwrap().is_running(), !is_saved, "{source}");
