@@ -130,15 +130,14 @@ impl VolumePreparationController {
         if let Some(why) = blocked(&before) {
             return Err(Error::Unfinished(why));
         }
-        self.record_event(claim, Normal, "Provisioning", format!("Copying volume {source}"));
         // Check the clone's node first, so that the source's pods are not paused for nothing.
         self.ready_node_of(volume)?;
         let nodes = self.context.caches.nodes.all();
         let nodes = Vec::from_iter(nodes.iter().map(|node| Node::clone(node)));
         let group = Group::find(&self.context.client, &before, &[], &nodes).await;
         match group.map_err(|error| copy_error(&before, &format!("{error:#}")))? {
-            Some(group) => self.copy_from_snapshot(&before, group, volume).await?,
-            None => self.copy_files(&before, volume, "").await?,
+            Some(group) => self.copy_from_snapshot(claim, &before, group, volume).await?,
+            None => self.copy_files(claim, &before, volume, "").await?,
         }
         Ok(true)
     }
@@ -146,6 +145,7 @@ impl VolumePreparationController {
     /// Copies a source that pods write to. Each attempt may pause these pods.
     async fn copy_from_snapshot(
         &self,
+        claim: &PersistentVolumeClaim,
         source: &PersistentVolume,
         mut group: Group,
         volume: &PersistentVolume,
@@ -162,16 +162,19 @@ impl VolumePreparationController {
             return Err(copy_error(source, why));
         };
         let query = format!("&snapshot={}", snapshot.id);
-        self.copy_files(source, volume, &query).await.map_err(postpone)
+        self.copy_files(claim, source, volume, &query).await.map_err(postpone)
     }
 
     /// Tells the node of `volume` to fetch the files of `source`. `query` may name a snapshot.
     async fn copy_files(
         &self,
+        claim: &PersistentVolumeClaim,
         source: &PersistentVolume,
         volume: &PersistentVolume,
         query: &str,
     ) -> Result<(), Error> {
+        let name = meta::name(&source.metadata);
+        self.record_event(claim, Normal, "Provisioning", format!("Copying volume {name}"));
         let fetch = self.send_request_to_node_of_volume(volume, "/fetch", query);
         if let Some(response) = fetch.await? {
             Report::outcome(&response).map_err(|why| copy_error(source, &why))?;
@@ -180,7 +183,6 @@ impl VolumePreparationController {
         // moving or importing a volume always changes its PersistentVolume before it touches any
         // file. So if the source's PersistentVolume is unchanged, none of these operations has
         // interfered.
-        let name = meta::name(&source.metadata);
         if self.fetch_volume(name).await?.as_ref() != Some(source) {
             return Err(Error::Unfinished(format!("volume {name} changed during the copy")));
         }

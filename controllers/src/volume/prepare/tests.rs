@@ -106,3 +106,35 @@ async fn a_claim_shows_its_new_size_only_after_the_node_has_it() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_clone_that_must_wait_announces_no_copy() {
+    let volume = patched_volume(&json!({}));
+    let source = serde_json::to_vec(&volume).unwrap();
+    let serve_source = tower::service_fn(move |_: http::Request<kube::client::Body>| {
+        let response = http::Response::new(kube::client::Body::from(source.clone()));
+        std::future::ready(Ok::<_, std::convert::Infallible>(response))
+    });
+    let mut context = testing::context(kube::Client::new(serve_source, "default"));
+    let (event_client, requests) = testing::fake_server([201]);
+    let (recorder, write_events) = skiff_client::Recorder::new(event_client, Default::default());
+    context.events = recorder;
+    let (preparer, _queue) = VolumePreparationController::new(&context);
+
+    let claim = patched_claim(&json!({}));
+    let error = preparer.copy_from_source(&claim, "v", &volume).await.unwrap_err();
+    assert!(error.to_string().contains("is not ready"), "{error}");
+
+    // Events are written in order, so this Event is the first unless the clone has recorded one.
+    preparer.record_event(&claim, Normal, "Later", "later".to_owned());
+    let first_request = async {
+        while requests.lock().is_empty() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        () = write_events => {}
+        () = first_request => {}
+    }
+    assert_eq!(requests.lock()[0].1["reason"], "Later");
+}
