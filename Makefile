@@ -37,7 +37,7 @@ PROFILE := $(shell awk '/^MemTotal/ { print $$2 < 6500000 ? "release" : "package
 RELEASED ?= deb077a7
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard classroom learning csi volume_move
 
-.PHONY: help build packaged install packages container checksums notices check-release advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight instructions growth lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim transcript faults accidents backups backup-times soak soak-tools endurance gateway-conformance mesh-scenes clients lessons course course-lab book-labs upgrade compare shims beside-upstream
+.PHONY: help build packaged install packages container checksums notices check-release advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight instructions growth lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim transcript faults accidents backups backup-times dashboard soak soak-tools endurance gateway-conformance mesh-scenes clients lessons course course-lab book-labs upgrade compare shims beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -174,6 +174,15 @@ backup-times: $(if $(SKIFF),,build) ## The pause and the total time of a backup,
 	@scripts/install-deps --backups
 	@scripts/build-images --own-names --scenes
 	@PYTHONPATH=tests/scenes python3 -B tests/backups/measure.py $(ROUNDS:%=--rounds %)
+
+dashboard: $(if $(SKIFF),,build) target/geckodriver ## The dashboard in Chromium and Firefox: make dashboard [PYTEST="-k WORD"] [SKIFF=PROGRAM]
+	@scripts/install-deps --dashboard
+	@scripts/build-images --own-names --dashboard
+	@python=$$(scripts/install-pytest) && PATH="$$PATH:$(CURDIR)/target/geckodriver/bin" "$$python" -B -m pytest tests/dashboard $(PYTEST)
+
+# Debian has no package of Firefox's WebDriver.
+target/geckodriver:
+	micromamba create --yes --quiet --prefix $(CURDIR)/$@ --override-channels --channel conda-forge geckodriver
 
 # Runs one ignored test of tests/e2e/soak, with its output as it comes.
 SOAK = cd tests && "$$(awk '$$2 == "e2e" { print $$3 }' ../target/test-programs/e2e)" --ignored --nocapture

@@ -73,12 +73,12 @@ class Lab:
             raise SystemExit(f"error: {done.stderr}repeat `{self.skiff} lab down --dir {self.directory}`")
 
     def start(self, program: str, *arguments: str) -> subprocess.Popen[str]:
-        """Starts skiff or skiffctl in a session of its own, where Ctrl-C does not reach it."""
+        """Starts skiff, skiffctl or an absolute path in a session of its own, where Ctrl-C does not reach it."""
         with self.lock:
             if self.is_closed:
                 raise RuntimeError("the lab is closed")
             process = subprocess.Popen(
-                [self.skiff if program == "skiff" else self.skiff.with_name(program), *arguments],
+                [self.skiff if program == "skiff" else self.skiff.parent / program, *arguments],
                 env=self.environment,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

@@ -1,0 +1,83 @@
+"""A lab whose users open the dashboard."""
+
+import os
+import shutil
+import signal
+from pathlib import Path
+
+from lab import STOP_SIGNALS, Lab
+
+TARGET = Path(__file__).resolve().parents[2] / "target"
+SKIFF = Path(os.environ.get("SKIFF") or TARGET / "release/skiff").absolute()
+RESULTS = Path(os.environ.get("RESULTS") or TARGET / "dashboard").absolute()
+BUSYBOX = "skiff-example/busybox:latest"
+# This image has bash, less, top and vim.basic.
+TERMINAL_IMAGE = "skiff-test/terminal:v1"
+
+
+class DashboardLab(Lab):
+    def __init__(self, name):
+        assert os.geteuid() == 0, "a lab needs root"
+        assert os.access(SKIFF, os.X_OK), f"{SKIFF} is missing; run `make build`"
+        super().__init__(SKIFF, RESULTS / name)
+
+    def up(self, *flags):
+        # pytest stops and runs its clean-up only after a KeyboardInterrupt.
+        for number in STOP_SIGNALS:
+            signal.signal(number, signal.default_int_handler)
+        # A run that was killed with SIGKILL has left its lab.
+        if self.directory.exists():
+            self.lab("down")
+        self.lab("up", *flags)
+
+    def close(self):
+        super().close()
+        self.claim.close()
+        # The other labs of this run still need Ctrl-C.
+        for number in STOP_SIGNALS:
+            signal.signal(number, signal.default_int_handler)
+
+
+class Account:
+    """A kubeconfig and a namespace, with which a test runs skiffctl and opens the dashboard."""
+
+    def __init__(self, lab, namespace, kubeconfig=None):
+        self.lab = lab
+        self.namespace = namespace
+        self.flags = [f"--kubeconfig={kubeconfig or lab.environment['KUBECONFIG']}", f"--namespace={namespace}"]
+        self.servers = []
+
+    def run(self, *arguments, given=""):
+        """Runs skiffctl, which must succeed, and returns its output."""
+        return self.lab.run("skiffctl", *self.flags, *arguments, given=given)
+
+    def apply(self, manifests):
+        self.run("apply", "-f", "-", given=manifests)
+
+    def field(self, object_name, path):
+        """Returns a field of an object, as in `field("deploy/web", ".spec.replicas")`."""
+        return self.run("get", object_name, "-o", f"jsonpath={{{path}}}")
+
+    def start_dashboard(self):
+        """Starts `skiffctl dashboard`, and returns its address."""
+        page_dir = [f"--page-dir={os.environ['PAGE_DIR']}"] if "PAGE_DIR" in os.environ else []
+        server = self.lab.start("skiffctl", *self.flags, "dashboard", "--url", *page_dir)
+        self.servers.append(server)
+        address = server.stdout.readline().strip()
+        assert address, server.stderr.read()
+        return address
+
+    def start_kubectl_proxy(self):
+        """Starts `kubectl proxy`, and returns the dashboard's address behind it."""
+        kubectl = shutil.which("kubectl")
+        assert kubectl, "this test needs kubectl"
+        server = self.lab.start(kubectl, *self.flags, "proxy", "--port=0")
+        self.servers.append(server)
+        # kubectl prints "Starting to serve on 127.0.0.1:PORT".
+        return f"http://{server.stdout.readline().split()[-1]}/ui/#namespace={self.namespace}"
+
+    def stop_servers(self):
+        while self.servers:
+            server = self.servers.pop()
+            server.kill()
+            server.communicate()

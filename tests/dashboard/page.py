@@ -1,0 +1,142 @@
+"""The dashboard in a real browser, with the actions of a user. Elements are named by CSS selectors."""
+
+import os
+import shutil
+import time
+from urllib.parse import parse_qsl, urlencode, urlsplit
+
+from selenium import webdriver
+from selenium.common.exceptions import (
+    ElementClickInterceptedException,
+    ElementNotInteractableException,
+    NoAlertPresentException,
+    NoSuchElementException,
+    StaleElementReferenceException,
+)
+from selenium.webdriver import ActionChains, Keys
+from selenium.webdriver.common.by import By
+from wire import PATIENCE
+
+# The page redraws itself at any time, so these errors only mean "not yet".
+NOT_YET = (
+    ElementClickInterceptedException,
+    ElementNotInteractableException,
+    NoAlertPresentException,
+    NoSuchElementException,
+    StaleElementReferenceException,
+)
+# Both browsers send requests for other hosts to this closed port. They never use a proxy for 127.0.0.1.
+DEAD_PROXY = ("127.0.0.1", 9)
+VISIBLE_TEXTS = """return [...document.querySelectorAll(arguments[0])]
+    .filter((element) => element.checkVisibility())
+    .map((element) => element.matches("input, textarea, select") ? element.value : element.innerText ?? element.textContent)"""
+
+
+def eventually(check, describe=str, seconds=PATIENCE):
+    """Repeats `check` until it returns something true, and returns that. `describe` explains a failure."""
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            if result := check():
+                return result
+        except NOT_YET:
+            pass
+        assert time.monotonic() < deadline, f"not within {seconds} s: {describe()}"
+        time.sleep(0.1)
+
+
+def program(name):
+    path = shutil.which(name)
+    assert path, f"{name} is missing; `make dashboard` installs it"
+    return path
+
+
+def start_chromium():
+    options = webdriver.ChromeOptions()
+    options.binary_location = program("chromium")
+    for flag in ["--headless", "--no-sandbox", "--disable-gpu", "--disable-background-networking"]:
+        options.add_argument(flag)
+    options.add_argument("--proxy-server={}:{}".format(*DEAD_PROXY))
+    return webdriver.Chrome(with_common_options(options), webdriver.ChromeService(program("chromedriver")))
+
+
+def start_firefox():
+    options = webdriver.FirefoxOptions()
+    options.binary_location = program("firefox-esr")
+    options.add_argument("-headless")
+    options.set_preference("network.proxy.type", 1)
+    options.set_preference("network.proxy.failover_direct", False)
+    options.set_preference("network.proxy.allow_bypass", False)
+    for scheme in ["http", "ssl"]:
+        options.set_preference(f"network.proxy.{scheme}", DEAD_PROXY[0])
+        options.set_preference(f"network.proxy.{scheme}_port", DEAD_PROXY[1])
+    return webdriver.Firefox(with_common_options(options), webdriver.FirefoxService(program("geckodriver")))
+
+
+def with_common_options(options):
+    options.enable_bidi = True
+    # The tests answer the browser's questions themselves, also the question before a reload.
+    options.set_capability("unhandledPromptBehavior", {"default": "ignore", "beforeUnload": "ignore"})
+    return options
+
+
+class Page:
+    def __init__(self, browser_name):
+        # Selenium must not report statistics.
+        os.environ["SE_AVOID_STATS"] = "true"
+        self.driver = {"chromium": start_chromium, "firefox": start_firefox}[browser_name]()
+        self.script_errors = []
+        self.driver.script.add_javascript_error_handler(lambda entry: self.script_errors.append(entry.text))
+        self.resize(1280, 800)
+
+    def open(self, address, **route):
+        """Loads the dashboard. `route` sets parts of its address, such as `view="Pod"` or `open="Pod/NAMESPACE/NAME"`."""
+        parts = urlsplit(address)
+        self.driver.get(parts._replace(fragment=urlencode(dict(parse_qsl(parts.fragment)) | route)).geturl())
+
+    def resize(self, width, height):
+        viewport = {"width": width, "height": height}
+        self.driver.browsing_context.set_viewport(context=self.driver.current_window_handle, viewport=viewport)
+
+    def run(self, script, *arguments):
+        return self.driver.execute_script(script, *arguments)
+
+    def texts(self, selector):
+        """Returns the text or value of each visible element that matches."""
+        return self.run(VISIBLE_TEXTS, selector)
+
+    def until(self, check, what, seconds=PATIENCE):
+        return eventually(check, lambda: f"{what}; the page shows:\n{self.texts('body')[0]}", seconds)
+
+    def see(self, selector, text="", seconds=PATIENCE):
+        """Waits for a visible element that contains `text`."""
+        self.until(lambda: any(text in shown for shown in self.texts(selector)), f"{text!r} in {selector}", seconds)
+
+    def see_no(self, selector, text="", seconds=PATIENCE):
+        """Waits until no visible element contains `text`."""
+        self.until(lambda: all(text not in shown for shown in self.texts(selector)), f"no {text!r} in {selector}", seconds)
+
+    def find(self, selector):
+        return self.driver.find_element(By.CSS_SELECTOR, selector)
+
+    def click(self, selector):
+        self.until(lambda: self.find(selector).click() or True, f"a click on {selector}")
+
+    def fill(self, selector, text):
+        """Replaces the content of a field, as pasting does."""
+        self.until(lambda: self.find(selector).send_keys(Keys.CONTROL, "a") or True, f"the field {selector}")
+        self.run("document.execCommand(arguments[0] ? 'insertText' : 'delete', false, arguments[0])", text)
+
+    def type(self, *keys):
+        """Types into the element that has the focus."""
+        ActionChains(self.driver, duration=0).send_keys(*keys).perform()
+
+    def press(self, modifier, key):
+        ActionChains(self.driver, duration=0).key_down(modifier).send_keys(key).key_up(modifier).perform()
+
+    def answer(self, *, yes):
+        """Waits for a question of the browser, answers it, and returns its text."""
+        question = eventually(lambda: self.driver.switch_to.alert, lambda: "a question")
+        text = question.text
+        (question.accept if yes else question.dismiss)()
+        return text
