@@ -30,6 +30,10 @@ pub const SANDBOX_ATTEMPT: &str = "skiff.sandbox-attempt";
 /// The label with a hash of the container's spec.
 pub const SPEC_HASH: &str = "skiff.spec-hash";
 
+/// The label on a container for which the agent has tried to put the image's `VOLUME`s on the pod's
+/// volumes. The containers of Skiff 0.1.6 and earlier lack this label.
+pub(crate) const VOLUMES_PLACED: &str = "skiff.volumes-placed";
+
 /// The label that lists, as JSON, the devices of all containers of the pod. See [`crate::devices`].
 pub const DEVICES: &str = "skiff.devices";
 

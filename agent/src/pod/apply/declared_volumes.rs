@@ -25,7 +25,7 @@ use crate::volume::declared::{
     ClaimDirectory, ContainerMountTable, CopySource, is_persistent_storage,
     normalize_container_path, storage_mount_at, volume_name_at,
 };
-use crate::volume::rescue::{is_read_only, save_mounts};
+use crate::volume::rescue::{is_from_earlier_release, is_read_only, save_mounts};
 
 /// The reason of a warning Event about a directory that the image declares as `VOLUME`. The Event
 /// says that the directory's files are not stored on the pod's persistent volume, and can be lost.
@@ -315,7 +315,8 @@ pub(super) async fn warn_of_anonymous_volumes(ctx: &Context, pod: &Pod, containe
         let hides_storage = storage_volume_names(pod).any(|storage_name| *storage_name == volume);
         if hides_storage {
             let mount = storage_mount_at(pod, &desired, &normalize_container_path(&path));
-            let advice = if mount.is_some_and(|mount| !is_read_only(pod, mount)) {
+            let is_writable = mount.is_some_and(|mount| !is_read_only(pod, mount));
+            let advice = if is_writable && is_from_earlier_release(container) {
                 "Skiff copies the files before it removes the container; to move them to the \
                  volume, scale the workload to 0, wait until its pods are gone, and scale it up"
                     .to_owned()

@@ -220,6 +220,7 @@ pub fn container(
     // Set an empty value, so that the container does not inherit this label from its image.
     container_labels.insert(labels::BACK_OFF.into(), String::new());
     container_labels.insert(labels::SPEC_HASH.into(), spec_hash(container));
+    container_labels.insert(labels::VOLUMES_PLACED.into(), "true".into());
     let grace_seconds = spec_grace(owner.pod).as_secs().max(2);
     container_labels.insert(labels::STOP_TIMEOUT.into(), grace_seconds.to_string());
 

@@ -1,5 +1,5 @@
 //! Copies the files of an anonymous Docker volume to the claim that the volume hides. If the claim
-//! cannot take the files, they are kept in a directory of the node.
+//! cannot take the files of an earlier release's container, they are kept on the node.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -42,6 +42,8 @@ pub(super) struct AnonymousVolume {
     pub(super) claim_mount: VolumeMount,
     /// The bind mount of the directory that the mount's `subPathExpr` has named, if it still exists.
     pub(super) expanded_sub_path: Option<PathBuf>,
+    /// See [`super::is_from_earlier_release`].
+    pub(super) is_from_earlier_release: bool,
 }
 
 /// The place of a rescue's copy.
@@ -75,6 +77,9 @@ impl AnonymousVolume {
         match self.copy_to_claim(pod_dir, destination).await {
             Err(error) if PERMANENT_ERRORS.contains(&error.kind()) => {
                 tracing::warn!(%error, path = ?self.path, "cannot copy a VOLUME to its claim");
+                if !self.is_from_earlier_release {
+                    return Ok(None);
+                }
                 Ok(self.copy_to_node(pod_dir).await?.map(Saved::OnNode))
             }
             copied => Ok(copied?.map(Saved::OnClaim)),
@@ -233,6 +238,7 @@ mod tests {
                 host_dir,
                 claim_mount,
                 expanded_sub_path: None,
+                is_from_earlier_release: true,
             };
             Self { pod_dir, claim, volume, _dir: dir }
         }
@@ -282,8 +288,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn files_stay_on_the_node_if_the_claim_is_not_mounted() {
-        let scene = Scene::new();
+    async fn only_an_old_containers_files_stay_on_the_node_if_the_claim_is_not_mounted() {
+        let mut scene = Scene::new();
         let ready = Ready {
             path: scene.claim.clone(),
             read_only: false,
@@ -301,8 +307,16 @@ mod tests {
         };
         record.write(&scene.pod_dir).await.unwrap();
 
+        // A new container leaves no copy, so that a crash loop cannot fill the disk.
+        scene.volume.is_from_earlier_release = false;
+        assert_eq!(scene.volume.save(&scene.pod_dir, Destination::Beside).await.unwrap(), None);
+        let kept = data_dir_of(&scene.pod_dir).join("agent/kubelet/kept");
+        assert!(!kept.exists());
+
+        scene.volume.is_from_earlier_release = true;
         let saved = scene.save(Destination::HiddenDirectory).await;
         let Saved::OnNode(directory) = saved else { panic!("{saved:?}") };
+        assert!(directory.starts_with(kept), "{directory:?}");
         assert_eq!(fs::read_to_string(directory.join("table")).unwrap(), "rows");
         assert!(!scene.claim.join("data/table").exists());
     }

@@ -136,6 +136,7 @@ impl<'a> Rescuer<'a> {
                 host_dir,
                 claim_mount: mount.clone(),
                 expanded_sub_path,
+                is_from_earlier_release: is_from_earlier_release(container),
             });
         }
         Ok(found)
@@ -172,6 +173,12 @@ impl<'a> Rescuer<'a> {
             Destination::Beside
         }
     }
+}
+
+/// Whether an earlier release has created `container`. Only the files of such a container are kept
+/// on the node, because each restart of a new container would add another copy there.
+pub(crate) fn is_from_earlier_release(container: &Container) -> bool {
+    container.label(labels::VOLUMES_PLACED).is_empty()
 }
 
 /// Whether the pod asks for a read-only volume. It then expects no files there, so none are saved.
