@@ -17,6 +17,9 @@ use crate::runtime::{Container, State, labels};
 /// On a busy machine, the agent may notice the exit of a process this much too late.
 const NOTICE_DELAY: SignedDuration = SignedDuration::from_secs(1);
 
+/// Docker's shutdown waits this much longer than the stop timeout.
+const SHUTDOWN_MARGIN: SignedDuration = SignedDuration::from_secs(5);
+
 /// Whether Docker reports a success that it has made up. `gone_at` is the time at which the agent
 /// noticed that the container's process had gone.
 pub(super) fn is_guessed_success(container: &Container, gone_at: Timestamp) -> bool {
@@ -27,9 +30,18 @@ pub(super) fn is_guessed_success(container: &Container, gone_at: Timestamp) -> b
     if started.is_some_and(|started| started > gone_at) {
         return false;
     }
+    finished.duration_since(gone_at) >= stop_timeout(container).saturating_sub(NOTICE_DELAY)
+}
+
+/// Whether one shutdown of Docker can explain that `container` has exited this long after its
+/// sandbox. If the delay is longer, the sandbox has died alone, and the container has run on.
+pub(super) fn is_within_one_shutdown(container: &Container, delay: SignedDuration) -> bool {
+    delay <= stop_timeout(container).saturating_add(SHUTDOWN_MARGIN)
+}
+
+fn stop_timeout(container: &Container) -> SignedDuration {
     let grace_seconds = container.label(labels::STOP_TIMEOUT).parse().unwrap_or(0);
-    let stop_timeout = SignedDuration::from_secs(limit_stop_timeout(grace_seconds));
-    finished.duration_since(gone_at) >= stop_timeout.saturating_sub(NOTICE_DELAY)
+    SignedDuration::from_secs(limit_stop_timeout(grace_seconds))
 }
 
 #[cfg(test)]

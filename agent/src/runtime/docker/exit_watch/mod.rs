@@ -320,8 +320,11 @@ impl Docker {
 
         let mut gone_at = finished;
         for id in self.ids(&selector).await.ok()? {
-            if let State::Exited { finished, .. } = self.inspect(&id).await.ok()?.state {
-                gone_at = gone_at.min(finished);
+            let sandbox = self.inspect(&id).await.ok()?;
+            let State::Exited { finished: sandbox_finished, .. } = sandbox.state else { continue };
+            let delay = finished.duration_since(sandbox_finished);
+            if guessed_exit::is_within_one_shutdown(container, delay) {
+                gone_at = gone_at.min(sandbox_finished);
             }
         }
         self.watchlist.gone_at.lock().insert(container.id.clone(), gone_at);

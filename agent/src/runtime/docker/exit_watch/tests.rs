@@ -156,9 +156,14 @@ async fn an_unseen_success_is_a_guess_if_it_is_a_stop_timeout_later_than_the_san
         json!({"Status": "exited", "ExitCode": 0, "FinishedAt": finished})
     };
     let running = json!({"Running": true, "Pid": 1});
-    for (sandbox, expected) in
-        [(exited_at(970), 137), (exited_at(999), 0), (exited_at(2000), 0), (running, 0)]
-    {
+    for (sandbox, expected) in [
+        (exited_at(970), 137),
+        // The sandbox has died alone, and the container has finished its work.
+        (exited_at(900), 0),
+        (exited_at(999), 0),
+        (exited_at(2000), 0),
+        (running, 0),
+    ] {
         let respond = move |uri: &http::Uri| {
             let (id, name, state) = match uri.path().rsplit('/').nth(1) {
                 Some("containers") => return (200, json!([{"Id": "s"}])),
