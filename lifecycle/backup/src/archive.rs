@@ -126,19 +126,27 @@ impl Archive {
         }
         let member =
             self.objects.as_ref().context("this backup is truncated: use another backup")?;
-        let copy_to = |dir: &Path| {
-            Thresholds::around(dir).room_for_objects(dir)?.check(member.length)?;
-            let mut copy = tempfile::tempfile_in(dir)?;
-            io::copy(&mut member.open()?, &mut copy).map(|_| copy)
-        };
         let dir = std::env::temp_dir();
-        let copy_beside_backup =
-            |error| copy_to(&std::path::absolute(path)?.with_file_name("")).or(Err(error));
-        let copy = copy_to(&dir).or_else(copy_beside_backup);
+        let beside_backup = std::path::absolute(path)?.with_file_name("");
+        let copy = copy_to_first_with_room(member, &dir, &beside_backup);
         copy.with_context(|| {
             format!("cannot unpack the backup's objects in $TMPDIR, {}", dir.display())
         })
     }
+}
+
+/// Copies `member` to a file without a name. If neither directory has room, the file is in memory,
+/// because old backups must be read before they can be deleted from a full disk.
+fn copy_to_first_with_room(member: &TarMember, first: &Path, second: &Path) -> io::Result<File> {
+    let copy_to = |dir: &Path| -> io::Result<File> {
+        Thresholds::around(dir).room_for_objects(dir)?.check(member.length)?;
+        let mut copy = tempfile::tempfile_in(dir)?;
+        io::copy(&mut member.open()?, &mut copy).map(|_| copy)
+    };
+    copy_to(first).or_else(|first_error| {
+        let copy = copy_to(second).or_else(|_| copy_to(Path::new("/dev/shm")));
+        copy.or(Err(first_error))
+    })
 }
 
 /// Returns a path that lets this process open `file` again, even if the file has no name.
@@ -197,5 +205,20 @@ impl TarMember {
         }
         let mut entries = tar.entries()?;
         Ok(entries.all(|entry| entry.is_ok_and(|entry| matches!(&*entry.path_bytes(), b"./"))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_objects_can_be_read_if_no_disk_takes_their_copy() {
+        let backup = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(backup.path(), "header objects").unwrap();
+        let member = TarMember { path: backup.path().into(), start: 7, length: 7 };
+        let unusable = backup.path().join("no directory");
+        let copy = copy_to_first_with_room(&member, &unusable, &unusable).unwrap();
+        assert_eq!(std::fs::read_to_string(proc_fd_path(&copy)).unwrap(), "objects");
     }
 }
