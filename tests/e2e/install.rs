@@ -307,6 +307,10 @@ fn an_installation_that_was_killed_leaves_no_trace() {
 
     step("run a pod, then kill Skiff");
     machine.install_cluster();
+    // Take the recovery key away. Otherwise a nightly backup may create a key that a purge keeps.
+    let key = machine.dir.path().join("recovery.key");
+    let dir = machine.data_dir().display().to_string();
+    machine.run_built_skiff(&format!("key recovery {} --data-dir {dir}", key.display())).ok();
     let pod = repository().join("examples/pods/init-and-sidecar.yaml");
     machine.run_script(&format!("skiffctl apply -f {}", pod.display())).ok();
     eventually("the pod runs", Duration::from_secs(60), || {

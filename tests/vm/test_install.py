@@ -52,6 +52,8 @@ def test_guestbook_runs_across_nodes(cluster):
 
 
 def test_uninstall_leaves_nothing(cluster):
+    # Take the recovery key away. Otherwise a backup may have created a key that a purge keeps.
+    cluster.master.sh("skiff key recovery recovery.key")
     # Both ways of the manual: with `skiff uninstall --purge` first, and by the package alone.
     each([cluster.nodes[0], cluster.master], lambda guest: guest.sh("skiff uninstall --purge"))
     each(cluster.guests, lambda guest: guest.sh("apt-get purge -y skiff"))
