@@ -22,7 +22,7 @@ use crate::discovery::openapi::OpenApiDocuments;
 use crate::extensions::aggregation::Aggregation;
 use crate::extensions::crds::KindRegistry;
 use crate::extensions::service_client::ServiceClient;
-use crate::limits::in_flight::InFlightLimits;
+use crate::limits::in_flight::{CapacityPool, InFlightLimits};
 use crate::limits::store_quota::StoreQuota;
 use crate::limits::watches::WatchLimit;
 use crate::monitoring::audit::AuditLog;
@@ -32,7 +32,9 @@ use crate::pki::Pki;
 use crate::registry::field_cache::FieldCache;
 use crate::registry::marks::RevisionRecorder;
 use crate::registry::{ObjectRegistry, gateway};
-use crate::server::handler::{Additions, ApiService, MAX_CONCURRENT_LARGE_BODIES, ServerState};
+use crate::server::handler::{
+    Additions, ApiService, MAX_CONCURRENT_LARGE_BODIES, MAX_SOCKETS_PER_USER, ServerState,
+};
 use crate::stored::Objects;
 use crate::stream::Streams;
 
@@ -116,6 +118,7 @@ pub(super) fn build_service(
         metrics: Metrics::new()?,
         in_flight: InFlightLimits::new(config.max_reading, config.max_writing),
         large_body_permits: large,
+        stream_sockets: CapacityPool::new(usize::MAX, MAX_SOCKETS_PER_USER),
         additions,
         registry,
         audit,

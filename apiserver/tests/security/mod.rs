@@ -4,6 +4,7 @@ mod escalation;
 mod gateway;
 mod mesh;
 mod revocation;
+mod streams;
 
 use std::time::Duration;
 

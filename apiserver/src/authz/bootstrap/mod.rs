@@ -55,7 +55,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
             vec![path_rule(
                 "get",
                 "/ui /ui/* /skiff/trace /skiff/picture /skiff/socket /skiff/mesh/stats \
-                 /skiff/mesh/tap /skiff/slow",
+                 /skiff/mesh/tap /skiff/slow /skiff/streams",
             )],
         ),
         role("skiff:mesh-tap", vec![rule("get", "core", "pods/tap")]),

@@ -16,7 +16,7 @@ use axum::body::Body;
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 
-use super::{ServerState, is_stream_request};
+use super::{ServerState, is_stream_request, streams};
 use crate::additions::scheduled_backups::OFFER_PATH;
 use crate::additions::scheduling::SchedulingExplainer;
 use crate::additions::{backup, key_rotation, master_reports, members, mesh_certificates};
@@ -301,6 +301,7 @@ impl ServerState {
                 let backups = self.additions.reports.backup_metrics();
                 return Ok(self.metrics.metrics_response(store, quota, aggregated, backups));
             }
+            streams::PATH => return self.accept_stream_socket(user, parts),
             backup::PATH => return backup::stream_backup(&self.registry.store).await,
             OFFER_PATH => return self.additions.volume_offers.handle_request(user, query).await,
             master_reports::PATH => {

@@ -23,6 +23,7 @@ mod dispatch;
 mod limit;
 pub(crate) mod recheck;
 mod slow;
+mod streams;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -53,7 +54,7 @@ use crate::discovery::Discovery;
 use crate::discovery::openapi::OpenApiDocuments;
 use crate::error::{ApiError, ErrorResponseFromApiServer};
 use crate::extensions::aggregation::Aggregation;
-use crate::limits::in_flight::InFlightLimits;
+use crate::limits::in_flight::{CapacityPool, InFlightLimits};
 use crate::masters::cluster_id::{self, Stamp};
 use crate::monitoring::audit::{AuditContext, AuditLog};
 use crate::monitoring::health::HealthState;
@@ -68,6 +69,7 @@ use crate::stream::is_upgrade;
 
 pub(crate) use limit::MAX_CONCURRENT_LARGE_BODIES;
 use recheck::OpenRequest;
+pub(crate) use streams::MAX_SOCKETS_PER_USER;
 
 /// The configuration and the components of the API server, which all requests share.
 pub(crate) struct ServerState {
@@ -97,6 +99,8 @@ pub(crate) struct ServerState {
     pub(crate) in_flight: InFlightLimits,
     /// Limits how many requests with large bodies are processed at the same time.
     pub(crate) large_body_permits: Arc<Semaphore>,
+    /// Limits the WebSockets over which each user's dashboards read their streams.
+    pub(crate) stream_sockets: Arc<CapacityPool>,
     /// The features that Skiff adds to the Kubernetes API.
     pub(crate) additions: Additions,
     /// The audit log, or `None` if no audit log is configured.
