@@ -61,6 +61,22 @@ export function eachFrame(work) {
   };
 }
 
+/**
+ * Waits for `millis`, or until `signal` aborts.
+ * @param {number} millis @param {AbortSignal} [signal] @returns {Promise<void>}
+ */
+export function sleep(millis, signal) {
+  return new Promise((resolve) => {
+    const wake = () => {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", wake);
+      resolve();
+    };
+    const timer = setTimeout(wake, signal?.aborted ? 0 : millis);
+    signal?.addEventListener("abort", wake);
+  });
+}
+
 /** The state of the page, which lives in the address: `namespace`, `view`, `only`, `open` and `tab`. */
 export const route = () => Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
 
@@ -76,13 +92,19 @@ export function go(changes) {
 /** A line for errors; it is hidden while empty. */
 export const alertLine = () => h("p.error", { role: "alert" });
 
-/** Runs `work` and shows its error in `line`. */
+/** The window's event when the banner about a lost connection disappears. */
+export const RECONNECTED = "reconnected";
+
+/** Runs `work` and shows its error in `line`. An error about the connection disappears with the banner. */
 export async function attempt(line, work) {
   line.textContent = "";
   try {
     await work();
   } catch (error) {
-    if (error.name !== "AbortError") line.textContent = error.message;
+    if (error.name === "AbortError") return;
+    const message = new Text(error.message);
+    line.replaceChildren(message);
+    if (error.name === "ConnectionError") addEventListener(RECONNECTED, () => message.remove(), { once: true });
   }
 }
 
