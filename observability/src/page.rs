@@ -23,8 +23,6 @@ pub static FILES: &[(&str, &str)] = files! {
 pub struct File {
     /// The file's name in the directory `dashboard/`.
     pub name: &'static str,
-    /// The `Content-Type` for serving the file.
-    pub media_type: &'static str,
     /// The file's content.
     pub text: &'static str,
 }
@@ -35,13 +33,25 @@ pub fn find(path: &str) -> Option<File> {
     let requested = path.strip_prefix("/ui/")?;
     let wanted = if requested.is_empty() { "index.html" } else { requested };
     let &(name, text) = FILES.iter().find(|(name, _)| *name == wanted)?;
+    Some(File { name, text })
+}
+
+/// Returns the HTTP headers with which the dashboard's file `name` must be served.
+pub fn headers(name: &str) -> [(&'static str, &'static str); 5] {
     let media_type = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
-        _ => "text/javascript; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        _ => "application/octet-stream",
     };
-    Some(File { name, media_type, text })
+    [
+        ("content-type", media_type),
+        ("content-security-policy", CONTENT_SECURITY_POLICY),
+        ("x-content-type-options", "nosniff"),
+        ("referrer-policy", "no-referrer"),
+        ("cross-origin-opener-policy", "same-origin"),
+    ]
 }
 
 #[cfg(test)]

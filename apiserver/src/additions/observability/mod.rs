@@ -231,14 +231,7 @@ fn authorization_attributes<'a>(
 }
 
 fn static_file_response(file: page::File) -> Response<Body> {
-    let headers = [
-        ("content-type", file.media_type),
-        ("content-security-policy", page::CONTENT_SECURITY_POLICY),
-        ("x-content-type-options", "nosniff"),
-        ("referrer-policy", "no-referrer"),
-        ("cross-origin-opener-policy", "same-origin"),
-    ];
-    response_with_headers(file.text.into(), &headers)
+    response_with_headers(file.text.into(), &page::headers(file.name))
 }
 
 async fn serve_state_metrics(state: &TraceAndDashboardService) -> Result<Response<Body>, ApiError> {

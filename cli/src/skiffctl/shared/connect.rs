@@ -106,6 +106,11 @@ impl Session {
         Self { namespace: namespace.to_owned(), client: self.client.clone(), ..fresh }
     }
 
+    /// Stops using the client and its open connections. The next request builds a new client.
+    pub(crate) fn forget_client(&mut self) {
+        self.client = OnceLock::new();
+    }
+
     /// Returns the warnings that the server has sent since the last call of this method.
     pub(crate) fn take_warnings(&self) -> BTreeSet<String> {
         std::mem::take(&mut *self.printed_warnings.lock())

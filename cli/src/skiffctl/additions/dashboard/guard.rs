@@ -12,6 +12,8 @@ use http::{HeaderName, Method, StatusCode, header};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 
+use super::files;
+
 /// The separator before the token in the header `Sec-WebSocket-Protocol`. A browser cannot set
 /// other headers on a WebSocket, so the page appends the token to the subprotocol.
 pub(super) const PROTOCOL_TOKEN_SEPARATOR: &str = ", token.";
@@ -71,7 +73,7 @@ impl AccessCheck {
         let has_token =
             given.is_some_and(|given| hash(given).as_ref() == hash(&self.token).as_ref());
         if has_token
-            || (request.method == Method::GET && static_file_name(request.uri.path()).is_some())
+            || (request.method == Method::GET && files::name_in(request.uri.path()).is_some())
         {
             return Ok(());
         }
@@ -80,15 +82,4 @@ impl AccessCheck {
             "Open the address that `skiffctl dashboard` printed, with its token.",
         ))
     }
-}
-
-/// Returns the name of the dashboard's static file that `path` refers to, or `None` for other
-/// paths. Any simple file name is accepted, because the server may have another version of the page
-/// than this `skiffctl`.
-pub(super) fn static_file_name(path: &str) -> Option<&str> {
-    let name = path.strip_prefix("/ui/")?;
-    let name = if name.is_empty() { "index.html" } else { name };
-    let is_word =
-        |word: &str| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_lowercase());
-    name.split('.').all(is_word).then_some(name)
 }
