@@ -178,6 +178,18 @@ fn written_values_read_back_the_same() {
 }
 
 #[test]
+fn printable_text_is_written_as_a_block() {
+    for text in ["<h1>Café ⛵</h1>\nb\n", "a {\n\tb\n}\n", "\ta\n\tb", "\n\ta \n\n"] {
+        let object = json!({"data": {"file": text}, "list": [text, {"file": text}]});
+        let written = write(&object).unwrap();
+        assert_eq!(written.matches('|').count(), 3, "{written}");
+        assert_eq!(read(&written).unwrap(), object);
+    }
+    let one_line = json!({"a": "\tb"});
+    assert_eq!(read(&write(&one_line).unwrap()).unwrap(), one_line);
+}
+
+#[test]
 fn errors_in_files_have_place_and_cause() {
     let cases = [
         (
