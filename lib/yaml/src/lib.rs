@@ -22,6 +22,7 @@ mod tree;
 mod config;
 mod encoding;
 mod error;
+mod repeated;
 mod write;
 
 pub mod mistakes;
@@ -97,13 +98,7 @@ fn read_documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
     {
         return Ok(values);
     }
-    // Imitate kubectl, which splits a file into lines. As a result, the last line always ends with
-    // a line break. Also, if several files were concatenated, each of them may start with a byte
-    // order mark.
-    let mut text = text.replace("---\n\u{feff}", "---\n").replace("---\r\n\u{feff}", "---\n");
-    if dialect == Dialect::Kubernetes && !text.ends_with('\n') {
-        text.push('\n');
-    }
+    let text = as_kubectl_splits(text, dialect);
     let tree = match ParsedYaml::parse_with_yaml_dialect(
         &text,
         TreeSize::size_limit_for_user_file(&text),
@@ -117,6 +112,29 @@ fn read_documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
         }
     };
     tree.documents.iter().filter(|node| !node.is_null()).map(|node| node.to_value()).collect()
+}
+
+/// Imitates kubectl, which splits a file into lines. As a result, the last line always ends with a
+/// line break. Also, if several files were concatenated, each of them may start with a byte order
+/// mark.
+fn as_kubectl_splits(text: &str, dialect: Dialect) -> String {
+    let mut text = text.replace("---\n\u{feff}", "---\n").replace("---\r\n\u{feff}", "---\n");
+    if dialect == Dialect::Kubernetes && !text.ends_with('\n') {
+        text.push('\n');
+    }
+    text
+}
+
+/// Fails if a key is written twice in one object, because [`read_all`] would drop the first value.
+/// A key may override an entry of a merge (`<<`). Only [`read_all`] reports other mistakes.
+pub fn reject_repeated_keys(text: &str) -> Result<(), Error> {
+    let text = as_kubectl_splits(text, Dialect::Kubernetes);
+    let repeated = match ParsedYaml::parse(&text, TreeSize::size_limit_for_user_file(&text)) {
+        Ok(tree) => tree.first_repeated_key,
+        // YAML rejects some valid JSON, such as several objects in a row.
+        Err(_) => repeated::find_in_json(&text),
+    };
+    repeated.map_or(Ok(()), Err)
 }
 
 /// Parses a YAML settings file, and fails if a key is repeated. The returned [`Node`] is a

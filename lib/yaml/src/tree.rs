@@ -12,6 +12,7 @@ use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
 use crate::events::{self, Event, EventKind};
+use crate::repeated::{missing_separator_error, repeated_key_error};
 use crate::scalar::{STANDARD_TAG_PREFIX, is_string_in_yaml_1_2};
 use crate::{Content, Error, Node, Scalar, mask};
 
@@ -45,6 +46,9 @@ pub(crate) struct ParsedYaml {
     /// An error for each key that occurs more than once in an object. This includes keys that a
     /// merge (`<<`) has inserted.
     pub(crate) duplicates: Vec<Error>,
+    /// The error for the first key that is written twice in an object. The keys that a merge has
+    /// inserted do not count.
+    pub(crate) first_repeated_key: Option<Error>,
 }
 
 /// The set of rules that decides how YAML keys and scalars are interpreted.
@@ -326,6 +330,7 @@ impl TreeBuilder {
             pairs.sort_by_key(|[key, _]| !key.is_merge_key);
         }
         let mut explicit_keys = HashSet::new();
+        let mut repeated_keys = Vec::new();
         for [key, value] in pairs {
             if key.is_merge_key {
                 let why = "map merge requires map or sequence of maps as the value";
@@ -354,14 +359,13 @@ impl TreeBuilder {
             let name = name.ok_or_else(|| {
                 Error::new(key.line, "a key must be a text, not a list, an object or null")
             })?;
-            if self.dialect == Dialect::Kustomize && !explicit_keys.insert(name.clone()) {
-                let why =
-                    format!("key {name:?} is repeated; remove one, or put --- between objects");
-                return Err(Error::new(key.line, why));
+            if !explicit_keys.insert(name.clone()) {
+                repeated_keys.push((key.line, name.clone()));
             }
             lines.push(value.line);
             entries.push((name, Rc::clone(&value.node)));
         }
+        self.report_repeated_keys(&repeated_keys)?;
         let mut seen = HashSet::new();
         for ((key, _), line) in entries.iter().zip(lines) {
             if !seen.insert(key) && self.tree.duplicates.len() < MAX_DUPLICATES {
@@ -371,6 +375,24 @@ impl TreeBuilder {
             }
         }
         Ok(entries)
+    }
+
+    /// Records the first of the keys that an object repeats, which are given with their lines. For
+    /// Kustomize, a repeated key is an error.
+    fn report_repeated_keys(&mut self, keys: &[(usize, String)]) -> Result<(), Error> {
+        let Some((line, key)) = keys.first() else { return Ok(()) };
+        if self.dialect == Dialect::Kustomize {
+            let why = format!("key {key:?} is repeated; remove one, or put --- between objects");
+            return Err(Error::new(*line, why));
+        }
+        let is_document = self.open_collections.is_empty();
+        let error = if is_document && keys.iter().any(|(_, key)| key == "kind") {
+            missing_separator_error(*line, key)
+        } else {
+            repeated_key_error(*line, key)
+        };
+        self.tree.first_repeated_key.get_or_insert(error);
+        Ok(())
     }
 
     /// Adds a hint to a syntax error that has no hint yet. The hint says where the innermost open
