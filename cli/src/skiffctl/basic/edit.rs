@@ -180,16 +180,16 @@ async fn send_edited_objects(
         };
         let mut before = original.object.clone();
         output::hide_managed_fields(&mut before);
-        let (patch, content_type) = write::patch_between(&original.kind, &before, &after);
+        let (patch, _) = write::patch_between(&original.kind, &before, &after);
         if patch == json!({}) {
             println!("{} skipped", original.type_and_name());
             continue;
         }
-        let path = original.subresource_path(args.subresource.as_deref())
-            + &write::field_manager_query(&write_args, "edit")
+        let path = original.subresource_path(args.subresource.as_deref());
+        let query = write::field_manager_query(&write_args, "edit")
             + "&fieldValidation="
             + args.validate.field_validation();
-        let edited = write::send_patch(session, original, &path, content_type, patch).await?;
+        let edited = write::save_edit(session, original, &after, &path, &query).await?;
         report.print_result(&original.kind, edited, "edited")?;
     }
     Ok(())

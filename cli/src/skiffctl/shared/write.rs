@@ -4,6 +4,7 @@ use anyhow::bail;
 use http::Method;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Outline;
+use skiff_api::meta;
 use skiff_api::patch::three_way;
 use skiff_api::shape::{Full, Shape, Struct, canonicalize};
 use skiff_api::untyped::Place as _;
@@ -12,7 +13,7 @@ use super::connect::Session;
 use super::discover::{Kind, percent_encode};
 use super::errors::{is_conflict, is_not_found};
 use super::output::Format;
-use super::overwrite::find_conflicting_field;
+use super::overwrite::{Overwrites, merge_edit};
 use super::target::FoundObject;
 use crate::skiffctl::args::{DryRun, WriteObjectArgs};
 
@@ -149,54 +150,77 @@ pub(crate) async fn update(
     if write.dry_run == DryRun::Client || patch == json!({}) {
         return Ok(after.clone());
     }
-    send_patch(
-        session,
-        found,
-        &(found.path() + &field_manager_query(write, verb)),
-        content_type,
-        patch,
-    )
-    .await
+    let path = found.path();
+    let query = field_manager_query(write, verb);
+    // If two items of a list have the same merge key, such as the same `name`, the patch has to
+    // replace the whole list. That could overwrite a change by another client.
+    if replaces_list(&patch) {
+        return save_edit(session, found, after, &path, &query).await;
+    }
+    session.patch(&format!("{path}{query}"), content_type, &patch).await
 }
 
-/// Sends a patch that [`patch_between`] has computed from `found`.
-///
-/// If two items of a list have the same merge key, such as the same `name`, the patch has to
-/// replace the whole list. That could overwrite a change by another client. So the function reads
-/// the object again before it sends such a patch. It fails if another client has changed one of the
-/// patched fields.
-pub(crate) async fn send_patch(
+/// The result of [`try_save_edit`].
+pub(crate) enum EditOutcome {
+    /// The server has accepted the edit, and now has `object`.
+    Saved { object: Value, changed: bool },
+    /// Nothing was written, because the user has not accepted all of these overwrites.
+    WouldOverwrite(Overwrites),
+}
+
+/// Merges the change from `original` to `edited` into the object at `path`, unless that overwrites
+/// more than the user has `accepted`. `query` has the options of the write request.
+pub(crate) async fn try_save_edit(
     session: &Session,
-    found: &FoundObject,
+    original: &FoundObject,
+    edited: &Value,
     path: &str,
-    content_type: &str,
-    mut patch: Value,
-) -> anyhow::Result<Value> {
-    if !replaces_list(&patch) {
-        return session.patch(path, content_type, &patch).await;
-    }
-    remove_resource_version(&mut patch);
+    query: &str,
+    accepted: &Overwrites,
+) -> anyhow::Result<EditOutcome> {
     for _ in 0..MAX_WRITE_ATTEMPTS {
-        let live = session.get(&found.path()).await?;
-        let (changes_by_others, _) = patch_between(&found.kind, &found.object, &live);
-        if let Some(field) = find_conflicting_field(&patch, &changes_by_others) {
-            bail!(
-                "another client has changed the field {field} of {} in the meantime; run the \
-                 command again",
-                found.type_and_name()
-            );
+        let live = session.get(path).await?;
+        let (merged, overwrites) = merge_edit(original, edited, &live, shape_of(&original.kind));
+        if !overwrites.are_covered_by(accepted) {
+            return Ok(EditOutcome::WouldOverwrite(overwrites));
         }
-        let mut versioned_patch = patch.clone();
-        versioned_patch
-            .put(&["metadata", "resourceVersion"], live["metadata"]["resourceVersion"].clone());
-        match session.patch(path, content_type, &versioned_patch).await {
-            Err(error) if is_conflict(&error) => {}
-            patched => return patched,
-        }
+        // The server refuses the patch if the object has changed since the check above.
+        let (mut patch, content_type) = patch_between(&original.kind, &live, &merged);
+        patch.put(&["metadata", "resourceVersion"], meta::resource_version(&live));
+        let object = match session.patch(&format!("{path}{query}"), content_type, &patch).await {
+            Err(error) if is_conflict(&error) => continue,
+            patched => patched?,
+        };
+        return Ok(EditOutcome::Saved { changed: object != live, object });
     }
     bail!(
         "cannot update {}, because other clients keep changing it; try again",
-        found.type_and_name()
+        original.type_and_name()
+    )
+}
+
+/// Saves an edit as [`try_save_edit`] does, and fails if the edit would overwrite anything. The
+/// error names the fields but not their values, because these may be secret.
+pub(crate) async fn save_edit(
+    session: &Session,
+    original: &FoundObject,
+    edited: &Value,
+    path: &str,
+    query: &str,
+) -> anyhow::Result<Value> {
+    let nothing = Overwrites::default();
+    let overwrites = match try_save_edit(session, original, edited, path, query, &nothing).await? {
+        EditOutcome::Saved { object, .. } => return Ok(object),
+        EditOutcome::WouldOverwrite(overwrites) => overwrites,
+    };
+    let name = original.type_and_name();
+    if overwrites.new_uid.is_some() {
+        bail!("{name} was deleted and created again in the meantime; run the command again");
+    }
+    let fields = Vec::from_iter(overwrites.conflicts.into_iter().map(|conflict| conflict.field));
+    bail!(
+        "another client has changed {} of {name} in the meantime; run the command again",
+        fields.join(", ")
     )
 }
 

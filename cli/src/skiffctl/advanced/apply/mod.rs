@@ -6,6 +6,7 @@
 //! the file also removes it from the object. Fields that other clients have set are kept. With
 //! `--server-side`, the server does the merge instead.
 
+mod conflict;
 mod last_applied;
 mod prune;
 mod server_side;
@@ -21,7 +22,6 @@ use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::{Kind, percent_encode};
 use crate::skiffctl::shared::errors::{FailedOperation, api_status_of, is_conflict, is_not_found};
 use crate::skiffctl::shared::origin::ManifestLocation;
-use crate::skiffctl::shared::overwrite::find_conflicting_field;
 use crate::skiffctl::shared::select::Selector;
 use crate::skiffctl::shared::target::{self, FoundObject};
 use crate::skiffctl::shared::write::{self, MAX_WRITE_ATTEMPTS, ResultPrinter};
@@ -335,7 +335,7 @@ pub(crate) async fn apply_object(
         }
         if !args.overwrite {
             let (changes_by_others, _) = write::patch_between(kind, &original, &live);
-            if let Some(field) = find_conflicting_field(&patch, &changes_by_others) {
+            if let Some(field) = conflict::find_conflicting_field(&patch, &changes_by_others) {
                 bail!(
                     "the field {field} has another value in the cluster, and --overwrite is false"
                 );
