@@ -33,6 +33,40 @@ export function codeField(signal) {
   return { element: h("div.code", {}, painted, input), input, paint };
 }
 
+/**
+ * Replaces the text of a field, and keeps the selection and the scroll position.
+ * @param {HTMLTextAreaElement} input @param {string} text
+ */
+export function replaceText(input, text) {
+  const { value, selectionStart, selectionEnd, selectionDirection, scrollTop, scrollLeft } = input;
+  if (value === text) return;
+  const start = moveOffset(selectionStart, value, text);
+  const end = moveOffset(selectionEnd, value, text);
+  input.value = text;
+  input.setSelectionRange(start, end, selectionDirection);
+  input.scrollTo(scrollLeft, scrollTop);
+}
+
+/**
+ * Finds the place in `after` that matches `offset` in `before`. This is the same column in the nearest
+ * equal line, or in the line with the same number if no line is equal.
+ * @param {number} offset @param {string} before @param {string} after
+ */
+function moveOffset(offset, before, after) {
+  if (offset === 0) return 0;
+  const linesUpToOffset = before.slice(0, offset).split("\n");
+  const oldRow = linesUpToOffset.length - 1;
+  const column = linesUpToOffset[oldRow].length;
+  const oldLine = before.split("\n")[oldRow];
+
+  const lines = after.split("\n");
+  const equalRows = [...lines.keys()].filter((row) => lines[row] === oldLine);
+  equalRows.sort((first, second) => Math.abs(first - oldRow) - Math.abs(second - oldRow));
+  const newRow = equalRows[0] ?? Math.min(oldRow, lines.length - 1);
+  const lineStart = lines.slice(0, newRow).reduce((length, line) => length + line.length + 1, 0);
+  return lineStart + Math.min(column, lines[newRow].length);
+}
+
 /** @param {string} line @param {number} number */
 function drawLine(line, number) {
   const parts = line.length <= MAX_COLOURED_LENGTH && line.match(LINE);

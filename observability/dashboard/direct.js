@@ -1,60 +1,189 @@
-// Save and Apply with the API server alone, behind `kubectl proxy` or an older `skiffctl dashboard`.
+// Save and Apply with the API server alone, behind `kubectl proxy`.
 //
-// The answers have the form of those from cli/src/skiffctl/additions/dashboard/actions.rs.
+// The page has no YAML parser, so the server parses each text. The answers have the form of those from
+// `skiffctl dashboard`.
 
 import { discover, pathOf, request } from "./api.js";
-import { parseExactly } from "./yaml.js";
 
-/** @import {Result} from "./editor.js" */
+/**
+ * @import {Result} from "./apply.js"
+ * @import {Saved} from "./editor.js"
+ * @typedef {{apiVersion: string, kind: string, namespace: string, name: string, body: string}} Manifest
+ * @typedef {{method: string, type: string, accept?: string, body: string}} Write
+ * @typedef {Error & {code?: number}} Failure
+ */
 
-const OPTIONS = "?fieldManager=skiff-dashboard&fieldValidation=Strict";
-const WAY_OUT = "A current `skiffctl dashboard` also takes JSON, lists and old versions.";
+const MANAGER = "fieldManager=skiff-dashboard";
+const APPLY = { method: "PATCH", type: "application/apply-patch+yaml" };
+const WAY_OUT = "With `skiffctl dashboard`, this page also takes JSON, lists and old versions.";
+/** The server's words for a repeated key. The line is that of the key's value. */
+const REPEATED_KEY = /line (\d+): key "(.*)" already set in map/;
+/** The kinds whose objects other objects may need. */
+const PREREQUISITES = ["Namespace", "CustomResourceDefinition"];
 
 /**
  * The text has the resourceVersion, so the server refuses to overwrite a newer object.
- * @param {string} path @param {string} body
+ * @param {string} path @param {string} original @param {string} body @returns {Promise<Saved>}
  */
-export async function saveDirectly(path, body) {
-  const response = await request(path + OPTIONS, { method: "PUT", type: "application/yaml", body });
-  return { object: parseExactly(await response.text()), changed: true };
+export async function saveDirectly(path, original, body) {
+  const version = original.match(/^ {2}resourceVersion: "(\d+)"$/m)?.[1];
+  const versionLine = new RegExp(`^[^#\\n]*\\bresourceVersion"?: *["']${version}["']`, "m");
+  if (!versionLine.test(body)) {
+    throw new Error(`Keep resourceVersion: "${version}" in metadata. It protects the changes of other people.`);
+  }
+  try {
+    const options = { method: "PUT", type: "application/yaml", accept: "application/yaml", body };
+    const response = await writeStrictly(path, MANAGER, options);
+    const text = await response.text();
+    return { text, changed: !versionLine.test(text), warnings: [] };
+  } catch (error) {
+    if (/** @type {Failure} */ (error).code !== 409) throw error;
+    const advice = "Copy your edit and press Reload, or use `skiffctl dashboard`, which merges edits.";
+    const message = `Somebody else changed this object while you were editing. Nothing was saved. ${advice}`;
+    throw new Error(message, { cause: error });
+  }
 }
 
 /** Applies each document on the server. @param {{text: string, namespace: string, dryRun: boolean}} action */
 export async function applyDirectly({ text, namespace: chosen, dryRun }) {
-  const documents = text.split(/^---(?=\s|$) */m).filter((one) => /^ *[^#\s]/m.test(one));
-  if (!documents.length) throw new Error("The text has no objects.");
-  /** @type {import("./api.js").Kind[]} */
-  const kinds = await discover();
-  const query = `${OPTIONS}&force=true${dryRun ? "&dryRun=All" : ""}`;
+  const manifests = splitDocuments(text).map(identify);
+  if (!manifests.length) throw new Error("The text has no objects.");
+  const prerequisites = manifests.filter((manifest) => PREREQUISITES.includes(manifest.kind));
+  const others = manifests.filter((manifest) => !prerequisites.includes(manifest));
+
   /** @type {Result[]} */
   const results = [];
-  for (const { body, ...head } of documents.map(identify)) {
-    const kind = kinds.find((one) => one.apiVersion === head.apiVersion && one.kind === head.kind);
-    const namespace = kind?.namespaced ? head.namespace || chosen || "default" : null;
-    const options = { method: "PATCH", type: "application/apply-patch+yaml", body };
-    const error = kind
-      ? await request(pathOf(kind, namespace, head.name) + query, options).then(
-          () => null,
-          (refusal) => refusal.message || "The request failed.",
-        )
-      : `The server lists no kind ${head.kind} in ${head.apiVersion}. ${WAY_OUT}`;
-    results.push({ ...head, namespace, done: error ? null : "applied", error, warnings: [] });
+  /** The prerequisites that a dry run has accepted but not created. @type {Manifest[]} */
+  const pending = [];
+  for (const group of [prerequisites, others]) {
+    // The first group may define kinds for the second.
+    const kinds = await discover();
+    for (const manifest of group) {
+      const { body, ...identity } = manifest;
+      const kind = kinds.find((one) => one.apiVersion === manifest.apiVersion && one.kind === manifest.kind);
+      const namespace = kind?.namespaced ? manifest.namespace || chosen || "default" : "";
+      const path = kind && pathOf(kind, namespace, manifest.name);
+      const failure = path ? await tryApply(path, body, dryRun) : unknownKind(manifest);
+      if (!failure && dryRun && group === prerequisites) pending.push(manifest);
+      const outcome = describeOutcome(failure, { ...manifest, namespace }, pending);
+      results.push({ ...identity, namespace, ...outcome, warnings: [] });
+    }
   }
   return results;
 }
 
-/** Reads the parts of a manifest's path. The server refuses a wrong guess. @param {string} body */
+/** @param {string} path @param {string} body @param {boolean} dryRun @returns {Promise<?Failure>} */
+async function tryApply(path, body, dryRun) {
+  try {
+    await writeStrictly(path, `${MANAGER}&force=true${dryRun ? "&dryRun=All" : ""}`, { ...APPLY, body });
+    return null;
+  } catch (error) {
+    return /** @type {Failure} */ (error);
+  }
+}
+
+/** @param {Manifest} manifest @returns {Failure} */
+function unknownKind({ apiVersion, kind }) {
+  return Object.assign(new Error(`The server lists no kind ${kind} in ${apiVersion}. ${WAY_OUT}`), { code: 404 });
+}
+
+/** @param {?Failure} failure @param {Manifest} manifest @param {Manifest[]} pending */
+function describeOutcome(failure, manifest, pending) {
+  if (!failure) return { done: "applied" };
+  const needed = failure.code === 404 && pending.find((candidate) => isNeededBy(candidate, manifest));
+  return needed ? { waitsFor: `${needed.kind} ${needed.name}` } : { error: failure.message };
+}
+
+/** @param {Manifest} prerequisite @param {Manifest} manifest */
+function isNeededBy({ kind, name, body }, manifest) {
+  if (kind === "Namespace") return name === manifest.namespace;
+  const [group] = manifest.apiVersion.split("/");
+  const namedKinds = [...body.matchAll(/\bkind: +["']?(\w+)/g)].map((match) => match[1]);
+  return name.endsWith(`.${group}`) && namedKinds.includes(manifest.kind);
+}
+
+/**
+ * Sends a text, and fails if it has an unknown field or a repeated key.
+ * @param {string} path @param {string} query @param {Write} options
+ */
+async function writeStrictly(path, query, options) {
+  try {
+    return await request(`${path}?${query}&fieldValidation=Strict`, options);
+  } catch (error) {
+    const { message } = /** @type {Failure} */ (error);
+    if (!REPEATED_KEY.test(message)) throw error;
+    // The server also calls a key repeated if it overrides an entry of a merge (`<<`), which is intended.
+    const complaint = await findComplaintWithoutMerges(path, options.body);
+    if (REPEATED_KEY.test(complaint)) throw repeatedKeyError(complaint, options.body);
+    if (message.includes("unknown field")) throw error;
+    return request(`${path}?${query}&fieldValidation=Ignore`, options);
+  }
+}
+
+/**
+ * Lets the server parse a text in which the merge keys are ordinary keys, and returns its error. The text gets a
+ * wrong `apiVersion` key, so the server refuses it directly after the search for repeated keys.
+ * @param {string} path @param {string} text
+ */
+async function findComplaintWithoutMerges(path, text) {
+  const withoutMerges = text.replaceAll("<<", (_, offset) => `merge${offset}`);
+  // With the marker, the server reads JSON as YAML too, and reports lines.
+  const body = withoutMerges.replaceAll("apiVersion", "apiVersion-").replace(/^(?=\s*\{)/, "--- ");
+  try {
+    await request(`${path}?${MANAGER}&dryRun=All&fieldValidation=Strict`, { ...APPLY, body });
+    return "";
+  } catch (error) {
+    const { code, message } = /** @type {Failure} */ (error);
+    if (code !== 400) throw error;
+    return message.replaceAll("apiVersion-", "apiVersion");
+  }
+}
+
+/** @param {string} complaint The server's message. @param {string} text */
+function repeatedKeyError(complaint, text) {
+  const [, valueLine, key] = complaint.match(REPEATED_KEY) ?? [];
+  const lines = text.split("\n", Number(valueLine));
+  const keyLine = lines.findLastIndex((line) => line.replaceAll(/["']/g, "").includes(`${key}:`)) + 1;
+  const hasTwoManifests = (text.match(/^kind:/gm) ?? []).length > 1;
+  const fix = hasTwoManifests
+    ? "put a line with --- between two manifests"
+    : "remove one of the two, or join their values";
+  return new Error(`line ${keyLine || valueLine}: key "${key}" is repeated; ${fix}`);
+}
+
+/**
+ * Returns the documents that are not empty. Each begins with a comment for each line before it, so that the server's
+ * errors have the line numbers of the whole text.
+ * @param {string} text
+ */
+function splitDocuments(text) {
+  const documents = [];
+  let linesBefore = 0;
+  for (const part of text.split(/^---(?=\s|$) */m)) {
+    if (/^ *[^#\s]/m.test(part)) documents.push("#\n".repeat(linesBefore) + part);
+    linesBefore += part.split("\n").length - 1;
+  }
+  return documents;
+}
+
+/** Reads the parts of a manifest's path. The server refuses a wrong guess. @param {string} body @returns {Manifest} */
 function identify(body) {
-  /** @type {(text: string, before: string, name: string) => string | undefined} */
-  const field = (text, before, name) =>
-    text.match(new RegExp(`${before}${name}: +["']?([^\\s"',}]+)`, "m"))?.[1];
-  const [apiVersion, kind] = ["apiVersion", "kind"].map((name) => field(body, "^", name));
+  const apiVersion = findValue(body, "^apiVersion");
+  const kind = findValue(body, "^kind");
   const metadata = body.match(/^metadata:(.*(\n([ #].*)?)*)/m)?.[1] ?? "";
-  const before = metadata.trimStart().startsWith("{") ? "[{,] *" : `^${metadata.match(/\n( +)\w/)?.[1]}`;
-  const name = field(metadata, before, "name");
-  if (!apiVersion || !kind || !name)
-    throw new Error(
-      `Nothing was applied: each manifest needs lines for apiVersion, kind and a name. ${WAY_OUT}`,
-    );
-  return { body, apiVersion, kind, name, namespace: field(metadata, before, "namespace") };
+  const indent = metadata.match(/\n( +)\w/)?.[1];
+  const keyStart = metadata.trimStart().startsWith("{") ? "[{,] *" : `^${indent}`;
+  const name = findValue(metadata, `${keyStart}name`);
+  if (!apiVersion || !kind || !name) {
+    throw new Error(`Nothing was applied: each manifest needs lines for apiVersion, kind and a name. ${WAY_OUT}`);
+  }
+  return { apiVersion, kind, name, namespace: findValue(metadata, `${keyStart}namespace`), body };
+}
+
+/**
+ * Returns the value of the first key that matches the pattern `key`, or "".
+ * @param {string} text @param {string} key
+ */
+function findValue(text, key) {
+  return text.match(new RegExp(`${key}: +["']?([^\\s"',}]+)`, "m"))?.[1] ?? "";
 }

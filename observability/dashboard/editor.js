@@ -1,179 +1,155 @@
-// Edits an object as YAML, and applies manifests. `skiffctl dashboard` parses and merges the text.
+// The YAML tab: shows the newest version of an object, and saves edits.
+//
+// The API server writes the YAML, and `skiffctl dashboard` parses and merges the edited text.
 
-import { discover, kindId, perform, request } from "./api.js";
-import { codeField } from "./code.js";
-import { applyDirectly, saveDirectly } from "./direct.js";
-import { alertLine, button, count, go, h, link, route } from "./dom.js";
-import { NEW, drafts, keep } from "./drafts.js";
-import { parseExactly, toYaml } from "./yaml.js";
+import { hasSkiffctl, perform, request } from "./api.js";
+import { drawOverwrites } from "./conflicts.js";
+import { saveDirectly } from "./direct.js";
+import { alertLine, attempt, h } from "./dom.js";
+import { YamlForm, drawWarning } from "./form.js";
+import { may, resourceOf } from "./rights.js";
+
+export { showApply } from "./apply.js";
 
 /**
- * @typedef {{
- *   apiVersion: string, kind: string, namespace: ?string, name: ?string,
- *   done: ?string, error: ?string, warnings: string[],
- * }} Result
+ * @import {Overwrites} from "./conflicts.js"
+ * @import {Subject} from "./details.js"
+ * @typedef {{text: string, changed: boolean, warnings: string[]}} Saved
  */
 
-/** A field whose text is kept as a draft until it equals `original`. */
-class Editor {
-  error = alertLine();
-  status = h("small", { role: "status" });
-  results = h("div.results");
-  actions = h("div.actions");
-  original = "";
-
-  /** @param {HTMLElement} parent @param {string} id @param {AbortSignal} signal */
-  constructor(parent, id, signal) {
-    this.id = id;
-    this.signal = signal;
-    this.field = codeField(signal);
-    this.input = this.field.input;
-    this.input.addEventListener("input", () => this.set(this.original));
-    this.input.addEventListener("keydown", (event) => {
-      if (!(event.ctrlKey || event.metaKey) || !["Enter", "s"].includes(event.key)) return;
-      event.preventDefault();
-      this.actions.querySelector("button")?.click();
-    });
-    parent.append(this.field.element, this.error, this.results, this.actions);
-    const draft = drafts.get(id);
-    if (draft) this.set(draft.original, draft.text);
-  }
-
-  /** @param {string} original */
-  set(original, text = this.input.value) {
-    // An answer may arrive when a later editor has changed the draft.
-    if (this.signal.aborted && drafts.get(this.id)?.text !== this.input.value) return;
-    this.original = original;
-    if (this.input.value !== text) this.input.value = text;
-    keep(this.id, { original, text: this.input.value });
-    this.status.textContent = drafts.has(this.id) ? "Unsaved; kept while this tab is open." : "";
-    this.field.paint();
-  }
-
-  /** A button whose work replaces the last results. @type {(selector: string, label: string, work: () => unknown) => HTMLElement} */
-  button(selector, label, work) {
-    return button(selector, label, this.error, () => {
-      this.results.replaceChildren();
-      return work();
-    });
-  }
-
-  mayDiscard() {
-    return !drafts.has(this.id) || confirm("Discard your changes?");
-  }
-
-  /** Replaces the text with an object, if one comes. @param {() => Promise<any>} fetchObject */
-  async load(fetchObject) {
-    if (this.input.readOnly) return;
-    // Text that is typed meanwhile would be lost.
-    this.input.readOnly = true;
-    const object = await fetchObject().finally(() => (this.input.readOnly = false));
-    if (!object) return;
-    const { apiVersion, kind, metadata, ...rest } = object;
-    delete metadata.managedFields;
-    const text = `${toYaml({ apiVersion, kind, metadata, ...rest })}\n`;
-    this.set(text, text);
-  }
-}
-
-/** @param {HTMLElement} parent @param {import("./details.js").Subject} subject */
-export async function showYaml(parent, { id, kind, path, signal, refresh }) {
-  const editor = new Editor(parent, id, signal);
-  const { input, results, actions, status } = editor;
-  const load = () => editor.load(async () => parseExactly(await (await request(path)).text()));
-  const save = async (overwrite = false) => {
-    /** @type {{conflict?: string, object?: unknown, changed?: boolean, warnings?: string[]}} */
-    let answer = {};
-    await editor.load(async () => {
-      const action = { original: editor.original, text: input.value, overwrite };
-      answer = await perform({ save: action }, () => saveDirectly(path, action.text));
-      return answer.object;
-    });
-    results.append(...(answer.warnings ?? []).map(drawWarning));
-    if (answer.object) status.textContent = answer.changed ? "Saved." : "Nothing changed.";
-    if (answer.conflict) {
-      const warning = drawWarning(`${answer.conflict} while you were editing. Nothing was saved.`);
-      results.append(
-        warning,
-        editor.button("button.danger", "Save my changes anyway", () => save(true)),
-      );
-    }
-    await refresh();
-  };
+/** @param {HTMLElement} parent @param {Subject} subject */
+export async function showYaml(parent, subject) {
+  const { kind, namespace, name, signal } = subject;
+  const maySave = await may(hasSkiffctl ? "patch" : "update", resourceOf(kind), namespace, name);
+  if (signal.aborted) return;
+  const tab = new YamlTab(parent, subject, maySave);
+  const { form } = tab;
+  if (kind.id !== "Secret" || form.isEdited) return tab.reveal();
+  form.input.placeholder = "The Secret's content is hidden.";
   const reveal = async () => {
-    if (!drafts.has(id)) await load();
-    input.disabled = false;
-    input.placeholder = "";
-    const reload = editor.button("button", "Reload", () => editor.mayDiscard() && load());
-    actions.replaceChildren(editor.button("button.primary", "Save", save), reload, status);
+    await tab.reveal();
+    form.input.focus();
   };
-  input.disabled = true;
-  if (kind.id !== "Secret" || drafts.has(id)) return reveal();
-  input.placeholder = "The Secret's content is hidden.";
-  actions.append(editor.button("button.primary", "Show", reveal));
+  form.actions.append(form.button("button.primary", "Show", reveal));
 }
 
-/** The text comes back, for a correction after a look at its objects. */
-let lastApplied = "";
+class YamlTab {
+  /** The text of the newest version that has been read. */
+  newest = "";
+  /** Counts the reads and saves, so that a late answer does not replace a newer one. */
+  turn = 0;
+  readError = alertLine();
+  notice = h("p.outdated", { "data-state": "Warning", "aria-live": "polite" });
 
-/** Applies the draft `id`. @param {HTMLElement} parent @param {string} id @param {AbortSignal} signal */
-export function showApply(parent, id, signal) {
-  const body = h("div.tab");
-  parent.append(h("span.label", {}, "Create or update"), h("h1", {}, "Apply YAML"), body);
-  const editor = new Editor(body, id, signal);
-  const { input, results, actions, status } = editor;
-  input.placeholder = "Paste YAML or JSON, as for kubectl apply";
-  const apply = async (dryRun = false) => {
-    const text = input.value;
-    const action = { text, namespace: route().namespace ?? "", dryRun };
-    /** @type {Result[]} */
-    const all = await perform({ apply: action }, () => applyDirectly(action));
-    const failed = all.filter((one) => one.error).length;
-    if (!failed && !dryRun) editor.set((lastApplied = text));
-    // The text may have defined kinds.
-    await Promise.allSettled([discover()]);
-    results.replaceChildren(...all.map((one) => drawResult(one, dryRun)));
-    results.querySelector("[data-state=Failed]")?.scrollIntoView({ block: "nearest" });
-    const outcome = dryRun ? "valid; nothing was changed" : "applied";
-    status.textContent = `${all.length - failed} of ${count(all.length, "object")} ${outcome}.`;
-    // A deleted object is back, and the text has the resourceVersion of the old one.
-    const [{ apiVersion, kind, namespace, name }] = all;
-    if (id !== NEW && !dryRun && !failed && !drafts.has(id) && !signal.aborted)
-      go({ open: `${kindId(apiVersion, kind)}/${namespace ?? ""}/${name}`, tab: "" });
-  };
-  actions.append(
-    editor.button("button.primary", "Apply", apply),
-    editor.button("button", "Dry run", () => apply(true)),
-    editor.button("button", "Clear", () => editor.mayDiscard() && editor.set("", (lastApplied = ""))),
-    status,
-  );
-  input.focus();
-  if (drafts.has(id)) return;
-  editor.set(lastApplied, lastApplied);
-  input.select();
+  /** @param {HTMLElement} parent @param {Subject} subject @param {boolean} maySave */
+  constructor(parent, subject, maySave) {
+    this.subject = subject;
+    this.maySave = maySave;
+    this.form = new YamlForm(parent, subject.id, subject.signal);
+    this.form.input.disabled = true;
+    this.form.input.readOnly = !maySave;
+    this.form.error.before(this.readError, this.notice);
+    // An edit may be undone for a moment between two keys, so the text catches up only afterwards.
+    this.form.input.addEventListener("blur", () => this.catchUp());
+  }
+
+  /** Shows the text and its buttons, and follows the object from now on. */
+  async reveal() {
+    const { form } = this;
+    if (!form.isEdited) await this.read();
+    form.input.disabled = false;
+    form.input.placeholder = "";
+    const save = this.maySave
+      ? form.button("button.primary", "Save", () => this.save())
+      : h("small", {}, "Your account can read this object, but not change it.");
+    const reload = form.button("button", "Reload", () => this.reload());
+    form.actions.replaceChildren(save, reload, form.status);
+    this.subject.watch((object) => {
+      const isKnown = this.newest.includes(`\n  resourceVersion: "${object?.metadata.resourceVersion}"\n`);
+      if (object && !isKnown) attempt(this.readError, () => this.read());
+    });
+  }
+
+  async read() {
+    const { path, signal } = this.subject;
+    this.turn += 1;
+    const { turn } = this;
+    const response = await request(path, { accept: "application/yaml", signal });
+    const text = await response.text();
+    if (turn !== this.turn) return;
+    this.newest = withoutManagedFields(text);
+    this.catchUp();
+  }
+
+  /** Shows the newest version. If that would discard an edit, says that the object has changed. */
+  catchUp() {
+    const { form, newest } = this;
+    if (!newest) return;
+    if (!form.isEdited) form.set(newest, newest);
+    const consequence = hasSkiffctl
+      ? "Save merges your edit, and asks before it overwrites anything."
+      : "Copy your edit, and press Reload.";
+    const notice = form.original === newest ? "" : `The object has changed since you began to edit. ${consequence}`;
+    // A screen reader would repeat a text that is set again.
+    if (this.notice.textContent !== notice) this.notice.textContent = notice;
+  }
+
+  async reload() {
+    await this.read();
+    if (this.newest) this.form.reset(this.newest);
+    this.catchUp();
+  }
+
+  /** @param {Overwrites} [accepted] What the user has seen and agreed to overwrite. */
+  async save(accepted) {
+    const { form } = this;
+    const { original } = form;
+    /** @type {Saved | {overwrites: Overwrites}} */
+    const answer = await form.submit((text) =>
+      hasSkiffctl ? perform({ save: { original, text, accepted } }) : saveDirectly(this.subject.path, original, text),
+    );
+    if ("overwrites" in answer) return this.ask(answer.overwrites);
+
+    this.turn += 1;
+    this.newest = withoutManagedFields(answer.text);
+    form.set(this.newest, this.newest);
+    this.catchUp();
+    form.results.append(...answer.warnings.map(drawWarning));
+    form.status.textContent = answer.changed ? "Saved." : "Nothing changed.";
+    // A controller may have changed the object again before the answer arrived.
+    attempt(this.readError, () => this.read());
+  }
+
+  /** @param {Overwrites} overwrites */
+  ask(overwrites) {
+    const { form } = this;
+    const accept = form.button("button.danger", "Save my changes anyway", () => {
+      form.results.focus();
+      return this.save(overwrites);
+    });
+    // The second click of a double click would answer the next question before the user has read it.
+    const ignoreRepeatedClick = (/** @type {MouseEvent} */ event) => {
+      if (event.detail > 1) event.stopImmediatePropagation();
+    };
+    accept.addEventListener("click", ignoreRepeatedClick, { capture: true });
+    form.results.append(drawOverwrites(overwrites), accept);
+    // In a long value, the first difference may be far from the top.
+    for (const value of form.results.querySelectorAll("pre")) {
+      value.scrollTop = value.querySelector("mark")?.offsetTop ?? 0;
+    }
+  }
 }
 
-/** @param {Result} result @param {boolean} dryRun */
-function drawResult({ apiVersion, kind, namespace, name, done, error, warnings }, dryRun) {
-  const title = `${kind} ${name ?? ""}`;
-  const subject =
-    error || dryRun ? h("b", {}, title) : link(kindId(apiVersion, kind), namespace, name, title);
-  const outcome = error ? "failed" : dryRun ? `would be ${done}` : done;
-  return h(
-    "div.result",
-    { "data-state": error ? "Failed" : "Done" },
-    h("span.sign", {}, error ? "✕" : "✓"),
-    h(
-      "div",
-      {},
-      subject,
-      namespace && ` in ${namespace}`,
-      ` ${outcome}`,
-      h("p", {}, error),
-      warnings.map(drawWarning),
-    ),
-  );
+/**
+ * Removes `metadata.managedFields` from an object in the layout of Skiff's YAML writer. There, only the
+ * object's own fields begin in the first column, and a list is indented as far as its key.
+ * @param {string} text
+ */
+function withoutManagedFields(text) {
+  const lines = text.split("\n");
+  const start = lines.indexOf("  managedFields:", lines.indexOf("metadata:"));
+  const metadataLines = lines.slice(lines.indexOf("metadata:") + 1, start);
+  if (start < 0 || metadataLines.some((line) => /^\S/.test(line))) return text;
+  const end = lines.findIndex((line, index) => index > start && !/^ {2}[ -]/.test(line));
+  return lines.toSpliced(start, end - start).join("\n");
 }
-
-/** @param {string} text */
-const drawWarning = (text) => h("p", { "data-state": "Warning" }, text);

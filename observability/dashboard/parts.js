@@ -1,7 +1,6 @@
 // The sections of a summary that depend on the kind. Pure functions from objects to rows.
 
 import { ROUTES } from "./dom.js";
-import { toYaml } from "./yaml.js";
 
 /** @import {Row, Section, Value} from "./summary.js" */
 
@@ -76,7 +75,7 @@ function ofAny(fields = {}, omitted = []) {
     .filter(([key, value]) => value !== null && !omitted.includes(key))
     .map(([key, value]) => [
       key,
-      typeof value === "object" ? { text: toYaml(value), form: "block" } : String(value),
+      typeof value === "object" ? { text: JSON.stringify(value, null, 2), form: "block" } : String(value),
     ]);
 }
 

@@ -14,6 +14,7 @@ mod files;
 mod forward;
 mod terminal;
 
+mod manifests;
 mod name;
 mod ports;
 mod response;
