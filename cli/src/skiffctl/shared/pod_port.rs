@@ -53,7 +53,8 @@ pub(crate) async fn forward(
     copy_in_both_directions(open(pods, pod, port).await?.into_stream(), client).await
 }
 
-async fn copy_in_both_directions(
+/// Does the work of [`forward`] on a WebSocket from [`open`].
+pub(crate) async fn copy_in_both_directions(
     socket: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
     client: impl AsyncRead + AsyncWrite,
 ) -> anyhow::Result<()> {

@@ -7,17 +7,25 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use futures::FutureExt;
 use serde_json::Value;
 use skiff_api::{conditions, meta};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
+use tokio::time::timeout;
+use tokio_tungstenite::WebSocketStream;
 
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::{pod_port, streams, target};
 use crate::skiffctl::troubleshooting::port_forward;
+
+/// The port-forward protocol reports a failed connection to a pod, but not a successful one. If a
+/// trial connection neither fails nor ends within this time, it counts as successful.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The local addresses that forward to Services, by namespace, Service name and Service port. The
 /// ports stay open until `skiffctl` exits.
@@ -40,9 +48,15 @@ impl ForwardedPorts {
         let (pod, remote) = backend.pick_ready_pod(0).await?;
         let probe =
             pod_port::open(&streams::pod_api(&backend.session, &key.0)?, &pod, remote).await;
-        probe.with_context(|| {
+        let probe = probe.with_context(|| {
             format!("cannot forward a port to pod {pod} through the subresource pods/portforward")
         })?;
+        if is_refused(probe.into_stream()).await {
+            bail!(
+                "Nothing listens on port {remote} in pod {pod}. Check that the Service's \
+                 targetPort is the port on which the application listens."
+            );
+        }
         let mut addresses = self.0.lock().await;
         if let Some(address) = addresses.get(&key) {
             return Ok(*address);
@@ -105,7 +119,47 @@ impl ServiceBackend {
     }
 }
 
+/// Whether the pod refuses the connection of a new port-forward. Sends no data to the pod.
+///
+/// Other failures do not count, because a server may well reset a connection that sends nothing.
+async fn is_refused(socket: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>) -> bool {
+    let trial = pod_port::copy_in_both_directions(socket, tokio::io::empty());
+    match timeout(PROBE_TIMEOUT, trial).await {
+        Ok(Err(error)) => error.to_string().to_lowercase().contains("connection refused"),
+        Ok(Ok(())) | Err(_) => false,
+    }
+}
+
 fn is_serving(pod: &Value) -> bool {
     pod["metadata"]["deletionTimestamp"].is_null()
         && conditions::is_true(conditions::of(&pod["status"]), "Ready")
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::SinkExt;
+    use tokio_tungstenite::tungstenite::Message;
+    use tokio_tungstenite::tungstenite::protocol::Role;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_refused_connection_means_that_nothing_listens() {
+        let cases = [
+            ("refused", Some("\x01error forwarding: Connection refused (os error 111)"), true),
+            ("reset", Some("\x01error forwarding: Connection reset by peer"), false),
+            ("greeting", Some("\0SSH-2.0"), false),
+            ("silence", None, false),
+        ];
+        for (name, answer, expected) in cases {
+            let (client_end, agent_end) = tokio::io::duplex(999);
+            let mut agent = WebSocketStream::from_raw_socket(agent_end, Role::Server, None).await;
+            let socket = WebSocketStream::from_raw_socket(client_end, Role::Client, None).await;
+            let opening: [&'static [u8]; 3] = [b"\xff", b"\0P\0", b"\x01P\0"];
+            for message in opening.into_iter().chain(answer.map(str::as_bytes)) {
+                agent.send(Message::binary(message)).await.unwrap();
+            }
+            assert_eq!(is_refused(socket).await, expected, "{name}");
+        }
+    }
 }
