@@ -1,125 +1,168 @@
-// The panel for one object: its actions and tabs.
+// The panel for one object. It follows the object, also while the object is deleted and created again.
 
 import { showActions } from "./actions.js";
-import { findKind, follow, json, pathOf } from "./api.js";
-import { address, alertLine, go, h } from "./dom.js";
+import { findKind, pathOf } from "./api.js";
+import { alertLine, h, show, titleOf } from "./dom.js";
 import { drafts } from "./drafts.js";
-import { showApply, showYaml } from "./editor.js";
-import { showTable } from "./list.js";
-import { versionOf } from "./picture.js";
-import { showLogs, showShell, showUsage } from "./pod.js";
-import { showSummary } from "./summary.js";
-import { TRACEABLE, showTrace } from "./trace.js";
-import { ROLLED_OUT, selectorOf, showAllLogs, showRevisions } from "./workload.js";
+import { showApply } from "./editor.js";
+import { ActionReport } from "./messages.js";
+import { showTabs } from "./tabs.js";
+import { restartable } from "./tasks.js";
+import { followObject } from "./watch.js";
 
 /**
- * The open object. `watch` calls its listener now and after each change of `object`.
- * @typedef {{
- *   id: string, kind: import("./api.js").Kind, namespace: string, name: string, path: string, signal: AbortSignal,
- *   object: any, watch: (listener: (object: any) => void) => void, refresh: () => Promise<unknown>,
+ * The open object. `watch` calls its listener now and after each change. While the object `isGone`,
+ * `object` is its last state. `refresh` asks for a new read, whose result arrives through `watch`.
+ * @typedef {{id: string, kind: import("./api.js").Kind, namespace: string, name: string, path: string}} Address
+ * @typedef {Address & {
+ *   signal: AbortSignal, object: any, isGone: boolean, report: ActionReport,
+ *   watch: (listener: (object: any) => void) => void, refresh: () => Promise<unknown>,
  * }} Subject
- * @typedef {(parent: HTMLElement, subject: Subject) => unknown} Tab
  */
 
 /**
- * The object is polled, because a watch would hold one more of the browser's six connections.
- * While the overview follows it, it is read only after a change.
+ * @param {HTMLElement} parent
+ * @param {string} id
+ * @param {string | undefined} tab
+ * @param {AbortSignal} signal
  */
-const REFRESH_MILLIS = 1000;
-
-/** @param {HTMLElement} parent @param {string} id @param {string} wanted @param {AbortSignal} signal */
-export async function showDetails(parent, id, wanted, signal) {
-  const [absence, body] = [alertLine(), h("div.tab")];
-  const subject = await open(id, absence, signal).catch((error) => {
-    // The edit of an object that is gone can create it again.
-    if (!drafts.has(id) || signal.aborted) throw error;
-    showApply(parent, id, signal);
-    throw new Error(`${error.message}. Your unsaved edit is below.`);
-  });
-  const { kind, namespace, name } = subject;
-  const tabs = tabsOf(subject);
-  const first = drafts.has(subject.id) ? "YAML" : Object.keys(tabs)[0];
-  const current = Object.hasOwn(tabs, wanted) ? wanted : first;
-  const buttons = Object.keys(tabs).map((tab) =>
-    h("button", { value: tab, "aria-current": tab === current, onclick: () => go({ tab }) }, tab),
-  );
-  parent.append(
-    h("span.label", {}, namespace ? `${kind.kind} in ${namespace}` : kind.kind),
-    h("h1", {}, name),
-    absence,
-  );
-  showActions(parent, subject);
-  parent.append(h("div.tabs", {}, buttons), body);
-  if (wanted) buttons.find((button) => button.value === current)?.focus();
-  await tabs[current](body, subject);
+export async function showDetails(parent, id, tab, signal) {
+  const address = await resolve(id);
+  const panel = new Panel(address, tab ?? "", signal);
+  parent.append(panel.element);
+  panel.follow();
 }
 
-/** Reads an object and keeps it current. @param {string} id @param {HTMLElement} absence @param {AbortSignal} signal */
-async function open(id, absence, signal) {
+/**
+ * @param {string} id
+ * @returns {Promise<Address>}
+ */
+async function resolve(id) {
   const [kindId, given, name] = id.split("/");
   // Without a name, the path would be that of the whole collection.
   if (!name || /^\.+$/.test(name)) throw new Error("The address names no object.");
   const kind = await findKind(kindId);
   const namespace = kind.namespaced ? given : "";
-  const path = pathOf(kind, namespace, name);
-  const changes = new EventTarget();
-  const read = async () => {
-    const object = await json(path, { signal }).catch((error) => {
-      // A new address opens the panel anew, and then it offers to apply the draft.
-      if (error.code === 404 && drafts.has(subject.id))
-        location.replace(address({ open: subject.id, tab: "Apply" }));
-      throw error;
+  return { id: `${kind.id}/${namespace}/${name}`, kind, namespace, name, path: pathOf(kind, namespace, name) };
+}
+
+class Panel {
+  element = h("div.details");
+  #error = alertLine();
+  #notice = h("div.absence", { role: "status" });
+  #changes = new EventTarget();
+  /**
+   * What the panel shows: only the object's name, the object, or the unsaved edit of a missing object.
+   * @type {"name" | "object" | "draft"}
+   */
+  #content = "name";
+  /** The object, or null while it does not exist. It is undefined until the first answer. @type {any} */
+  #object;
+  #reads = 0;
+
+  /**
+   * @param {Address} address
+   * @param {string} tab
+   * @param {AbortSignal} signal
+   */
+  constructor(address, tab, signal) {
+    this.address = address;
+    this.tab = tab;
+    this.fill = restartable(signal);
+    this.read = restartable(signal);
+    addEventListener("drafts", () => this.#render(), { signal });
+    this.#render();
+  }
+
+  /** Reads the object anew, and then follows it. */
+  follow() {
+    const { kind, namespace, name } = this.address;
+    this.#reads += 1;
+    this.read(this.#reads, (signal) => {
+      followObject(kind, namespace, name, { signal, line: this.#error }, (/** @type {any} */ object) => {
+        this.#object = object;
+        this.#changes.dispatchEvent(new Event("change"));
+        this.#render();
+      });
     });
-    if (object.metadata.resourceVersion === subject.object.metadata.resourceVersion) return;
-    subject.object = object;
-    changes.dispatchEvent(new Event("change"));
-  };
-  /** @type {Subject} */
-  const subject = {
-    ...{ id: `${kind.id}/${namespace}/${name}`, kind, namespace, name, path, signal },
-    object: await json(path, { signal }),
-    refresh: () => Promise.allSettled([read()]),
-    watch(listener) {
-      changes.addEventListener("change", () => listener(subject.object));
-      listener(subject.object);
-    },
-  };
-  /** @type {unknown} */
-  let known;
-  const poll = async () => {
-    const version = versionOf(subject.id);
-    if (version && version === known) return;
-    await read();
-    known = version;
-  };
-  follow(signal, absence, poll, REFRESH_MILLIS);
-  return subject;
-}
+  }
 
-/** @param {Subject} subject @returns {Record<string, Tab>} */
-function tabsOf({ kind: { id }, object }) {
-  return {
-    ...(TRACEABLE.includes(id) && { Trace: showTrace }),
-    Summary: showSummary,
-    ...(ROLLED_OUT.includes(id) && { Revisions: showRevisions }),
-    ...(TRACEABLE.includes(id) && selectorOf(object) && { Pods: showPods, Logs: showAllLogs }),
-    ...(id === "CronJob" && { Logs: showAllLogs }),
-    ...(id === "Pod" && { Logs: showLogs, Shell: showShell, Usage: showUsage }),
-    ...(id === "Node" && { Usage: showUsage, Pods: showPods }),
-    YAML: showYaml,
-    Events: showEvents,
-  };
-}
+  #render() {
+    const hasDraft = drafts.has(this.address.id);
+    // The panel never takes an editor away from the user. The notice has a button for that.
+    if (this.#object && (this.#content === "name" || !hasDraft)) this.#content = "object";
+    if (this.#object === null && this.#content === "name" && hasDraft) this.#content = "draft";
 
-/** @param {HTMLElement} parent @param {Subject} subject */
-async function showEvents(parent, { kind, namespace, name, signal }) {
-  const query = { fieldSelector: `involvedObject.kind=${kind.kind},involvedObject.name=${name}` };
-  showTable(parent, await findKind("Event"), { namespace, signal, query, omit: ["Object"] });
-}
+    this.fill(this.#content, (signal) => this.#drawContent(signal));
+    this.element.classList.toggle("gone", this.#object === null);
+    const notice = this.#describeAbsence(hasDraft);
+    show(this.#notice, notice ? [notice] : [], (/** @type {Notice} */ one) => this.#drawNotice(one));
+  }
 
-/** @param {HTMLElement} parent @param {Subject} subject */
-async function showPods(parent, { kind, namespace, name, object, signal }) {
-  const isNode = kind.id === "Node";
-  const query = { fieldSelector: isNode ? `spec.nodeName=${name}` : "", labelSelector: selectorOf(object) };
-  showTable(parent, await findKind("Pod"), { namespace, signal, query, omit: isNode ? ["Node"] : [] });
+  /** @param {AbortSignal} signal */
+  #drawContent(signal) {
+    const { id, kind, namespace, name } = this.address;
+    if (this.#content === "draft") {
+      this.element.replaceChildren(this.#error, this.#notice);
+      showApply(this.element, id, signal);
+      return;
+    }
+    const label = h("span.label", {}, namespace ? `${kind.kind} in ${namespace}` : kind.kind);
+    this.element.replaceChildren(label, h("h1", {}, name), this.#error, this.#notice);
+    if (this.#content === "name") return;
+    const subject = this.#newSubject(signal);
+    showActions(this.element, subject);
+    showTabs(this.element, subject, this.tab);
+  }
+
+  /** @param {AbortSignal} signal */
+  #newSubject(signal) {
+    /** @type {Subject} */
+    const subject = {
+      ...this.address,
+      signal,
+      object: this.#object,
+      isGone: false,
+      report: new ActionReport(this.address, signal),
+      refresh: async () => this.follow(),
+      watch: (listener) => {
+        this.#changes.addEventListener("change", () => listener(subject.object), { signal });
+        listener(subject.object);
+      },
+    };
+    // This listener comes first, so all others see the new state.
+    subject.watch(() => {
+      subject.isGone = !this.#object;
+      subject.object = this.#object ?? subject.object;
+    });
+    return subject;
+  }
+
+  /**
+   * @typedef {{text: string, button?: {label: string, content: "object" | "draft"}}} Notice
+   * @param {boolean} hasDraft
+   * @returns {Notice | undefined}
+   */
+  #describeAbsence(hasDraft) {
+    const title = titleOf(this.address);
+    if (this.#object === undefined) return undefined;
+    if (this.#content === "name") return { text: `${title} does not exist.` };
+    if (this.#content === "draft") {
+      if (this.#object) return { text: `${title} exists again.`, button: { label: "Show it", content: "object" } };
+      return { text: `${title} does not exist.${hasDraft ? " Your unsaved edit is below." : ""}` };
+    }
+    if (this.#object) return this.#object.metadata.deletionTimestamp && { text: `${title} is being deleted.` };
+    const text = `${title} was deleted.`;
+    return hasDraft ? { text, button: { label: "Create it again from my edit", content: "draft" } } : { text };
+  }
+
+  /** @param {Notice} notice */
+  #drawNotice({ text, button }) {
+    if (!button) return h("p", {}, text);
+    const onclick = () => {
+      this.#content = button.content;
+      this.#render();
+    };
+    return h("p", {}, `${text} `, h("button.link", { value: button.label, onclick }, button.label));
+  }
 }

@@ -1,8 +1,45 @@
-// The view of a log, with a search and a button that saves it.
+// Reads a container's log as it grows, and shows logs with a search and a button that saves them.
 
+import { chunks, follow } from "./api.js";
 import { alertLine, button, count, eachFrame, h, show } from "./dom.js";
 
 const MAX_LINES = 2000;
+// eslint-disable-next-line no-control-regex -- A colour begins with the escape character.
+const COLOUR = /\x1b\[[\d;]*m/g;
+
+/** @param {string} text */
+export const withoutColours = (text) => text.replace(COLOUR, "");
+
+/**
+ * Reads a log, and calls `listener` with a function that returns the lines so far. Only the last
+ * `maxCharacters` are kept. The log of a run that has ended is read once, because it cannot grow.
+ * @param {string} path The path of the log, with its query.
+ * @param {{signal: AbortSignal, line: Element, isRunning: boolean, maxCharacters: number}} options
+ * @param {(lines: () => {number: number, text: string}[]) => void} listener
+ */
+export function followLog(path, { signal, line, isRunning, maxCharacters }, listener) {
+  const complete = new AbortController();
+  /** @param {AbortSignal} attempt */
+  const read = async (attempt) => {
+    let kept = "";
+    let firstNumber = 0;
+    const lines = () => {
+      const texts = withoutColours(kept).match(/[^\n]*\n|[^\n]+/g) ?? [];
+      return texts.map((text, index) => ({ number: firstNumber + index, text: text.replace("\n", "") }));
+    };
+    for await (const chunk of chunks(`${path}&follow=${isRunning}`, { signal: attempt })) {
+      kept += chunk;
+      const dropped = kept.slice(0, -maxCharacters);
+      firstNumber += dropped.split("\n").length - 1;
+      kept = kept.slice(-maxCharacters);
+      listener(lines);
+    }
+    if (isRunning || attempt.aborted) return;
+    line.textContent = "";
+    complete.abort();
+  };
+  follow(AbortSignal.any([signal, complete.signal]), line, read);
+}
 
 /**
  * `whole` reads the file to save, and `frame` makes the element of a line.

@@ -1,10 +1,15 @@
 // The summary of an object of any kind: the server's columns, its parts, conditions and data.
 
 import { clocks, since } from "./ages.js";
-import { TABLE, follow, json, kindId } from "./api.js";
-import { alertLine, count, h, link, show } from "./dom.js";
+import { TABLE, json, kindId } from "./api.js";
+import { alertLine, attempt, count, h, link, show } from "./dom.js";
 import { readCells, stateOf } from "./list.js";
 import { partsOf } from "./parts.js";
+import { may } from "./rights.js";
+import { restartable } from "./tasks.js";
+import { followList } from "./watch.js";
+
+/** @import {Subject} from "./details.js" */
 
 /**
  * A value is plain text, or an object with the way to draw it.
@@ -25,17 +30,29 @@ const NEGATIVE =
 /** It repeats the manifest, with a Secret's values. */
 const LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration";
 
-/** @param {HTMLElement} parent @param {import("./details.js").Subject} subject */
-export function showSummary(parent, subject) {
-  const { kind, namespace, path, signal } = subject;
-  const [error, warnings, sections] = [alertLine(), h("div.sections"), h("div.sections.summary")];
+/**
+ * @param {HTMLElement} parent
+ * @param {Subject} subject
+ */
+export async function showSummary(parent, subject) {
+  const { kind, namespace, path } = subject;
+  const error = alertLine();
+  const warnings = h("div.sections");
+  const sections = h("div.sections.summary");
   parent.append(error, warnings, sections);
+
   /** @type {Record<string, string>} */
   let cells = {};
-  follow(signal, error, async () => {
-    const [table, events] = await Promise.all([json(path, { accept: TABLE, signal }), lastWarning(subject)]);
+  /** @param {AbortSignal} signal */
+  const readColumns = async (signal) => {
+    const table = await json(path, { accept: TABLE, signal }).catch((/** @type {any} */ failure) => {
+      // The panel itself says that the object was deleted.
+      if (failure.code !== 404) throw failure;
+    });
+    if (table) cells = readCells(table.columnDefinitions ?? [], table.rows[0], cells);
+  };
+  const render = () => {
     const { object } = subject;
-    cells = readCells(table.columnDefinitions ?? [], table.rows[0], cells);
     /** @type {Section[]} */
     const all = [
       ["", columnsOf(cells)],
@@ -43,19 +60,61 @@ export function showSummary(parent, subject) {
       ["Conditions", conditionsOf(object)],
       ["Metadata", metadataOf(object)],
     ];
-    show(warnings, events, drawWarning);
     show(sections, all, (/** @type {Section} */ section) => drawSection(section, namespace));
+  };
+  const read = restartable(subject.signal);
+  subject.watch((object) => {
+    read(object.metadata.resourceVersion, async (signal) => {
+      await attempt(error, () => readColumns(signal));
+      render();
+    });
+  });
+  await showLastWarning(warnings, subject);
+}
+
+/**
+ * Shows the object's newest Event if it is a warning, and if the account may read Events.
+ * @param {HTMLElement} parent
+ * @param {Subject} subject
+ */
+async function showLastWarning(parent, subject) {
+  const namespace = subject.namespace || "default";
+  if (!(await may("list", "events", namespace))) return;
+
+  /** @type {any} */
+  let newest;
+  const render = () => {
+    const { object, isGone } = subject;
+    const isWarning = newest?.type === "Warning" && newest.involvedObject.uid === object.metadata.uid;
+    show(parent, isWarning && !isGone && !hasRecovered(object, newest) ? [newest] : [], drawWarning);
+  };
+  /** @param {any[]} events */
+  const onEvents = (events) => {
+    newest = events.toSorted((a, b) => a.metadata.resourceVersion - b.metadata.resourceVersion).at(-1);
+    render();
+  };
+  const list = restartable(subject.signal);
+  subject.watch((object) => {
+    const path = `/api/v1/namespaces/${namespace}/events`;
+    const query = { fieldSelector: `involvedObject.uid=${object.metadata.uid}` };
+    list(query, (signal) => followList(path, query, { signal, line: alertLine() }, onEvents));
+    render();
   });
 }
 
-/** The newest event, if it is a warning and the user may read it. @param {import("./details.js").Subject} subject */
-async function lastWarning({ namespace, object, signal }) {
-  const path = `/api/v1/namespaces/${namespace || "default"}/events?fieldSelector=involvedObject.uid=${object.metadata.uid}`;
-  /** @type {{items: any[]}} */
-  const { items } = await json(path, { signal }).catch(() => ({ items: [] }));
-  items.sort((a, b) => a.metadata.resourceVersion - b.metadata.resourceVersion);
-  return items.slice(-1).filter((event) => event.type === "Warning");
+/**
+ * Whether the object became ready after the Event.
+ * @param {any} object
+ * @param {any} event
+ */
+function hasRecovered(object, event) {
+  const conditions = [object.status?.conditions].flat();
+  const ready = conditions.find((one) => one?.type === "Ready" && one.status === "True");
+  return Date.parse(ready?.lastTransitionTime) > Date.parse(timeOf(event));
 }
+
+/** @param {any} event */
+const timeOf = (event) => event.series?.lastObservedTime ?? event.lastTimestamp ?? event.metadata.creationTimestamp;
 
 /** @param {Record<string, string>} cells @returns {Row[]} */
 function columnsOf(cells) {
@@ -101,9 +160,9 @@ function metadataOf({ metadata }) {
 }
 
 /** @param {any} event */
-function drawWarning({ reason, message, lastTimestamp, metadata }) {
-  const title = `${reason}, ${since(lastTimestamp ?? metadata.creationTimestamp)} ago`;
-  return h("div.verdict", { "data-state": "Warning" }, h("b", {}, clocks(title)), h("p", {}, message));
+function drawWarning(event) {
+  const title = `${event.reason}, ${since(timeOf(event))} ago`;
+  return h("div.verdict", { "data-state": "Warning" }, h("b", {}, clocks(title)), h("p", {}, event.message));
 }
 
 /** @param {Section} section @param {string} namespace */
