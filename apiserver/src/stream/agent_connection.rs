@@ -1,5 +1,5 @@
-//! Connects to agents over mutual TLS. Each connection carries one request, and becomes a tunnel if
-//! that request is upgraded.
+//! Connects to agents over mutual TLS. A connection carries one request, and becomes a tunnel if
+//! that request is upgraded. Only `agent_pool` reuses connections.
 //!
 //! An agent's address is taken from its Node object, unless the agent runs in this process.
 
@@ -10,6 +10,7 @@ use http::{HeaderMap, HeaderName, Request, Response, StatusCode, Uri, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
+use skiff_http::{Stream, TlsStream};
 use skiff_ip::Family;
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -43,7 +44,7 @@ const ACCEPTED_VERSIONS: HeaderName =
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Agent {
-    node: String,
+    pub(super) node: String,
     address: SocketAddr,
     /// Whether the agent runs in the same process as this API server.
     is_in_this_process: bool,
@@ -89,60 +90,64 @@ impl Agent {
         }
     }
 
-    /// Sends one request to the agent on a new connection. Redirects are not followed.
-    pub(super) async fn send(
+    /// Logs that the step `what` of a request to the agent has failed, and returns the error.
+    pub(super) fn unreachable(&self, what: &str, error: &dyn std::fmt::Display) -> ApiError {
+        tracing::info!(node = self.node, address = %self.address, %error, "cannot reach an agent");
+        ApiError::internal(format!("cannot reach the agent of node {}: {what}: {error}", self.node))
+    }
+
+    /// Opens a TLS connection to the agent.
+    pub(super) async fn dial(
         &self,
         tls: &Arc<rustls::ClientConfig>,
-        request: Request<Body>,
-    ) -> Result<Response<Incoming>, ApiError> {
-        let unreachable = |what: &str, error: &dyn std::fmt::Display| {
-            tracing::info!(
-                node = self.node,
-                address = %self.address,
-                %error,
-                "cannot reach an agent"
-            );
-            ApiError::internal(format!(
-                "cannot reach the agent of node {}: {what}: {error}",
-                self.node
-            ))
-        };
+    ) -> Result<TlsStream<Box<dyn Stream>>, ApiError> {
         // Verify the agent's certificate against the node's name. This rejects another machine that
         // has taken over the node's address.
-        let name = skiff_http::server_name(&self.node)
-            .map_err(|error| unreachable("the node's name is not a valid host name", &error))?;
+        let name = skiff_http::server_name(&self.node).map_err(|error| {
+            self.unreachable("the node's name is not a valid host name", &error)
+        })?;
         let dial = async {
             let stream = self.connect().await?;
             stream.set_nodelay(true)?;
+            let stream: Box<dyn Stream> = Box::new(stream);
             skiff_http::connect_tls(Arc::clone(tls), name, stream).await
         };
-        let stream = tokio::time::timeout(DIAL_TIMEOUT, dial)
+        tokio::time::timeout(DIAL_TIMEOUT, dial)
             .await
-            .map_err(|_| unreachable("dial", &"timed out"))?
+            .map_err(|_| self.unreachable("dial", &"timed out"))?
             .map_err(|error| match skiff_http::HandshakeFailure::of(&error) {
                 skiff_http::HandshakeFailure::Certificate(
                     rustls::CertificateError::NotValidForNameContext { .. },
-                ) => unreachable(
+                ) => self.unreachable(
                     "another node has the same address; give each node its own address with \
                      --node-ip",
                     &error,
                 ),
-                skiff_http::HandshakeFailure::Certificate(_) if self.is_kubelet => unreachable(
-                    "the node's kubelet needs a certificate from the cluster; set \
-                     serverTLSBootstrap: true in the kubelet's configuration",
-                    &error,
-                ),
-                _ => unreachable("dial", &error),
-            })?;
-        let mut request = request;
+                skiff_http::HandshakeFailure::Certificate(_) if self.is_kubelet => self
+                    .unreachable(
+                        "the node's kubelet needs a certificate from the cluster; set \
+                         serverTLSBootstrap: true in the kubelet's configuration",
+                        &error,
+                    ),
+                _ => self.unreachable("dial", &error),
+            })
+    }
+
+    /// Sends one request to the agent on a new connection. Redirects are not followed.
+    pub(super) async fn send(
+        &self,
+        tls: &Arc<rustls::ClientConfig>,
+        mut request: Request<Body>,
+    ) -> Result<Response<Incoming>, ApiError> {
+        let stream = self.dial(tls).await?;
         crate::request::id::propagate_request_id(request.headers_mut());
         if let Ok(host) = header::HeaderValue::from_str(&self.node) {
             request.headers_mut().insert(header::HOST, host);
         }
         tokio::time::timeout(RESPONSE_HEADERS_TIMEOUT, skiff_http::send_once(stream, request))
             .await
-            .map_err(|_| unreachable("request", &"timed out while waiting for the response"))?
-            .map_err(|error| unreachable("request", &error))
+            .map_err(|_| self.unreachable("request", &"timed out while waiting for the response"))?
+            .map_err(|error| self.unreachable("request", &error))
     }
 
     /// The port that the agent listens on.
@@ -258,7 +263,7 @@ pub(super) async fn run_tunnel(
             );
         }
     };
-    let mut client: Box<dyn skiff_http::Stream> = Box::new(TokioIo::new(client));
+    let mut client: Box<dyn Stream> = Box::new(TokioIo::new(client));
     if is_framed {
         client = Box::new(skiff_websocket::Framed::new(client));
     }

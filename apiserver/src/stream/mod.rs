@@ -11,10 +11,12 @@
 //! Otherwise, bytes that the client has already sent would be read as another request.
 
 mod agent_connection;
+mod agent_pool;
 mod html_links;
 mod kubelet;
 pub(crate) mod proxy;
 mod target;
+mod tls_connection;
 pub(crate) mod watch_socket;
 
 use std::sync::Arc;
@@ -32,9 +34,11 @@ use crate::request::info::RequestInfo;
 use crate::stored::Objects;
 use agent_connection::Agent;
 pub(crate) use agent_connection::is_upgrade;
+use agent_pool::AgentPool;
 pub(crate) use kubelet::MayForwardPorts;
 use target::LogQuery;
 pub(crate) use target::node_of_pod;
+pub(crate) use tls_connection::TlsConnection;
 
 /// The maximum number of bytes that are read of an agent's error message.
 const MAX_ERROR_BYTES: usize = 16 << 10;
@@ -43,6 +47,7 @@ const MAX_ERROR_BYTES: usize = 16 << 10;
 pub struct Streams {
     objects: Objects,
     tls: Arc<rustls::ClientConfig>,
+    pool: AgentPool,
     tunnels: TaskTracker,
     closing: CancellationToken,
 }
@@ -56,7 +61,8 @@ impl Streams {
         tls: Arc<rustls::ClientConfig>,
         closing: CancellationToken,
     ) -> Self {
-        Self { objects, tls, tunnels: TaskTracker::new(), closing }
+        let pool = AgentPool::new(objects.clone(), Arc::clone(&tls));
+        Self { objects, tls, pool, tunnels: TaskTracker::new(), closing }
     }
 
     /// Waits until all tunnels have closed. Call this after cancelling the `closing` token.
@@ -97,6 +103,17 @@ impl Streams {
         self.get(&agent, path).await
     }
 
+    /// Like [`Self::get_from_agent`], but for a request that is repeated every few seconds. It
+    /// reuses connections, and has no time-out of its own.
+    pub(crate) async fn poll_agent(
+        &self,
+        node: &str,
+        path: &str,
+    ) -> Result<Response<hyper::body::Incoming>, ApiError> {
+        let agent = Agent::for_node(&self.objects, node)?;
+        require_status_ok(self.pool.get(&agent, path).await?).await
+    }
+
     /// Like [`Self::get_from_agent`], but fails unless the node accepts the TCP connection within
     /// `connect_timeout`. The node's kernel accepts a connection even while the agent is busy, so a
     /// short timeout distinguishes a lost node from a slow one.
@@ -117,11 +134,7 @@ impl Streams {
         path: &str,
     ) -> Result<Response<hyper::body::Incoming>, ApiError> {
         let request = Request::builder().uri(path).body(Body::empty()).map_err(internal)?;
-        let response = agent.send(&self.tls, request).await?;
-        match response.status() {
-            StatusCode::OK => Ok(response),
-            _ => Err(agent_response_to_error(response).await),
-        }
+        require_status_ok(agent.send(&self.tls, request).await?).await
     }
 
     /// Connects to a pod's port through its node's agent.
@@ -282,6 +295,15 @@ impl Streams {
         *client_response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
         *client_response.headers_mut() = agent_connection::copy_upgrade_headers(response.headers());
         client_response
+    }
+}
+
+async fn require_status_ok(
+    response: Response<hyper::body::Incoming>,
+) -> Result<Response<hyper::body::Incoming>, ApiError> {
+    match response.status() {
+        StatusCode::OK => Ok(response),
+        _ => Err(agent_response_to_error(response).await),
     }
 }
 

@@ -2,7 +2,6 @@
 //! directly to a host.
 
 use std::future::Future;
-use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,21 +9,18 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use http::Uri;
-use hyper::rt::{Read, ReadBufCursor, Write};
-use hyper_util::client::legacy::connect::{Connected, Connection};
-use hyper_util::rt::TokioIo;
 use rand::seq::SliceRandom as _;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
 use skiff_api::untyped::text;
-use skiff_http::{Stream, TlsStream};
+use skiff_http::Stream;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::{ServerAddress, ServerConfigError, trust};
 use crate::stored::Objects;
-use crate::stream::MayForwardPorts;
 use crate::stream::proxy::{DialError, ProxyTarget, is_proxyable, service_targets};
+use crate::stream::{MayForwardPorts, TlsConnection};
 
 /// The time-out for connecting to an endpoint if there are further endpoints to try.
 const SHORT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -190,59 +186,10 @@ impl tower::Service<Uri> for Connector {
         Box::pin(async move {
             let stream = dialer.dial(&address).await?;
             match timeout(CONNECT_TIMEOUT, skiff_http::connect_tls(tls, name, stream)).await {
-                Ok(Ok(stream)) => Ok(TlsConnection(TokioIo::new(stream))),
+                Ok(Ok(stream)) => Ok(TlsConnection::new(stream)),
                 Ok(Err(error)) => Err(ConnectError(trust::describe_handshake_failure(&error))),
                 Err(_) => Err(ConnectError("net/http: TLS handshake timeout".to_owned())),
             }
         })
-    }
-}
-
-/// A TLS connection that implements the traits that the HTTP library (hyper) requires.
-pub(super) struct TlsConnection(TokioIo<TlsStream<Box<dyn Stream>>>);
-
-impl Connection for TlsConnection {
-    fn connected(&self) -> Connected {
-        Connected::new()
-    }
-}
-
-impl Read for TlsConnection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: ReadBufCursor<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(context, buffer)
-    }
-}
-
-impl Write for TlsConnection {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(context)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(context, bytes)
     }
 }
