@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 
 use k8s_openapi::Resource;
 use serde::de::DeserializeOwned;
@@ -52,7 +53,7 @@ pub struct Version<'a> {
 /// contains only the kinds that this observer may read.
 #[derive(Default)]
 pub struct Cluster {
-    objects: BTreeMap<Key, Box<Object>>,
+    objects: BTreeMap<Key, Arc<Object>>,
     /// The kinds of objects that the user may not read. This cache does not contain them.
     hidden_kinds: Vec<Kind>,
     /// Supplies the objects that only advice needs. The wrapper keeps `Cluster` unwind-safe, which
@@ -117,8 +118,9 @@ impl Cluster {
     /// "scheduled" or "ready".
     pub fn put(&mut self, key: &Key, version: Version<'_>) -> serde_json::Result<()> {
         let Version { json, created, modified } = version;
-        let old = self.objects.remove(key);
-        let mut object = Box::new(Object::parse(key.kind, json)?);
+        // An object that is shared with other observers has no history to continue.
+        let old = self.objects.remove(key).and_then(Arc::into_inner);
+        let mut object = Object::parse(key.kind, json)?;
         // An old object with another UID was deleted, so its history does not apply to the new
         // object.
         let old = old.filter(|old| old.metadata.uid == object.metadata.uid);
@@ -159,8 +161,12 @@ impl Cluster {
             marks.milestones.entry(milestone).or_insert(mark);
         }
         object.marks = ObjectHistory { modified, ..marks };
-        self.objects.insert(key.clone(), object);
+        self.insert(key, Arc::new(object));
         Ok(())
+    }
+
+    pub(crate) fn insert(&mut self, key: &Key, object: Arc<Object>) {
+        self.objects.insert(key.clone(), object);
     }
 
     /// Returns the number of objects in this copy of the cluster.

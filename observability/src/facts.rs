@@ -6,12 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::object::Object;
 
 /// Maximum number of listening sockets to name in a message such as "listens on 5000, not on 80".
 const MAX_LISTED_SOCKETS: usize = 8;
+/// If a container is younger than this and the pod has no listening socket, a trace assumes that
+/// the container is still starting.
+const STARTUP_ALLOWANCE_SECONDS: i64 = 3;
 
 /// The pods to ask the nodes about, for their listening sockets and image IDs. The outer key is a
 /// node's name, the inner key is a pod's UID, and the value is the pod's revision.
@@ -23,11 +26,11 @@ pub type NodeFacts = BTreeMap<String, PodFacts>;
 
 /// The listening sockets and image IDs that each node has reported for its pods, keyed by node
 /// name. An `Err` explains why a node did not respond.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub struct Facts(pub BTreeMap<String, Result<NodeFacts, String>>);
 
 /// The sockets and images of one pod, as its node reports them.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodFacts {
     /// The pod's listening sockets, or `None` if the node cannot inspect them.
@@ -37,16 +40,23 @@ pub struct PodFacts {
     /// The image of each container, keyed by container name. If a container has no entry, its image
     /// was not checked.
     pub images: BTreeMap<String, ImageFacts>,
-    /// The number of seconds since the most recent start of one of the pod's running containers.
-    pub age_seconds: Option<i64>,
+    /// Whether one of the pod's running containers has started only moments ago. The node reports
+    /// an age, but keeping the age would make each report differ from the previous one.
+    #[serde(rename = "ageSeconds", deserialize_with = "is_within_startup_allowance")]
+    pub has_just_started: bool,
     /// The revision that the pod had when its node was asked for the pod's sockets and images.
     #[serde(skip)]
     pub revision: Option<u64>,
 }
 
+fn is_within_startup_allowance<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
+    let age_seconds = Option::<i64>::deserialize(from)?;
+    Ok(age_seconds.is_some_and(|age| age < STARTUP_ALLOWANCE_SECONDS))
+}
+
 /// A node's report on the image of one container. It has the running image, and the image that the
 /// name in the pod's spec now refers to.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ImageFacts {
     /// The ID of the image that the running container was started from.
@@ -60,7 +70,7 @@ pub struct ImageFacts {
 }
 
 /// The listening sockets in a pod's network namespace.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Sockets {
     tcp: BTreeSet<SocketAddr>,

@@ -22,6 +22,7 @@ pub mod cluster;
 pub mod facts;
 pub mod lost_volume;
 pub mod reader;
+pub mod shared_objects;
 pub mod trace;
 pub mod traffic;
 

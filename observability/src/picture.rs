@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
 use crate::object::{Object, array_items};
 use crate::trace::{State, pod_status};
-use crate::traffic::{self, FlowIndex, Reports};
+use crate::traffic::{self, Reports};
 
 /// The data that the dashboard needs to draw one object in its picture of the cluster.
 #[derive(Debug, Default, Serialize)]
@@ -83,9 +83,8 @@ fn template_revision(object: &Object) -> Option<&String> {
 /// Returns the number of packets of each Service and the number of requests of each route. The keys
 /// are object IDs, such as `Service/default/web`. Objects without traffic are left out.
 pub fn packets(cluster: &Cluster, reports: &Reports) -> BTreeMap<String, u64> {
-    let flows = FlowIndex::new(reports);
     let service_packets = cluster.list(Kind::Service, "").filter_map(|service| {
-        let total = traffic::total_packets(&flows.packets_by_endpoint(service));
+        let total = traffic::total_packets(&traffic::packets_by_endpoint(reports, service));
         (total > 0).then(|| {
             let key = Key::new(Kind::Service, &service.metadata.namespace, service.name());
             (id(&key), total)

@@ -115,6 +115,8 @@ pub(crate) struct ObjectRegistry {
     /// Records when each recent revision was written, and by which request. `skiffctl trace` shows
     /// this information.
     pub(crate) marks: Arc<marks::RevisionRecorder>,
+    /// The parsed objects that traces and open dashboards have in common.
+    pub(crate) observed_objects: skiff_observability::shared_objects::SharedObjects,
     /// Caches which objects each route refers to. The gateway may read only those Secrets and
     /// ConfigMaps.
     pub(crate) gateway_routes: gateway::RouteReferences,

@@ -73,6 +73,7 @@ pub(super) fn build_registry(
         ),
         field_cache: FieldCache::default(),
         marks: Arc::new(RevisionRecorder::default()),
+        observed_objects: Default::default(),
         gateway_routes: gateway::RouteReferences::new(),
         closing: closing.clone(),
     })

@@ -9,6 +9,7 @@
 //!
 //! A [`CallGraph`] continues a trace in the Services that the traced pods call.
 
+mod clock;
 mod questions;
 mod step;
 mod wire;
@@ -41,7 +42,6 @@ mod references;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use jiff::Timestamp;
 use skiff_api::reasons;
 
 use crate::cluster::{Cluster, Key};
@@ -49,6 +49,7 @@ use crate::kind::Kind;
 use crate::object::Object;
 
 pub use calls::{CallAnswers, CallGraph, CallQuestions, ObservedPod, PodObservations};
+pub use clock::Clock;
 pub use logs::{Diagnosis, Excerpt, LogSources};
 pub use network::DNS_REMEDY;
 pub use questions::{Answers, Elsewhere, PodQuestion, Questions};
@@ -88,16 +89,11 @@ pub struct Scope<'a> {
 }
 
 impl Answers {
-    /// Returns the number of seconds from `time` until now, or `None` if either time is unknown.
-    fn seconds_since(&self, time: Option<Timestamp>) -> Option<i64> {
-        Some(self.now?.as_second() - time?.as_second())
-    }
-
     /// Returns whether the last change to `object` happened less than `RECENT_FAILURE_SECONDS` ago.
     /// Returns false if the time is unknown.
     fn was_written_recently(&self, object: &Object) -> bool {
         let written = object.marks.modified.time.or(object.last_timestamp);
-        self.seconds_since(written).is_some_and(|age| age < RECENT_FAILURE_SECONDS)
+        self.clock.is_within(RECENT_FAILURE_SECONDS, written)
     }
 }
 

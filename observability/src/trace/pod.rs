@@ -367,8 +367,7 @@ fn lingering_sidecar_warning(pod: &Object, answers: &Answers) -> Option<Step> {
     let running = &statuses.iter().find(|status| status.state.running.is_some())?.name;
     let completed = statuses.iter().find(|status| {
         let ended = status.state.terminated.as_ref().filter(|ended| ended.exit_code == 0);
-        ended.and_then(|ended| answers.seconds_since(ended.finished_at))
-            >= Some(NORMAL_DELAY_SECONDS)
+        answers.clock.has_passed(NORMAL_DELAY_SECONDS, ended.and_then(|ended| ended.finished_at))
     })?;
     Some(Step::new(Stage::Container, pod, "").warning(
         &format!(

@@ -49,7 +49,7 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
 pub(super) fn deletion_step(object: &Object, answers: &Answers) -> Option<Step> {
     // The `deletionTimestamp` of a pod is the end of its grace period, so this value is negative
     // until the grace period ends.
-    let seconds_overdue = answers.seconds_since(Some(object.metadata.deletion_timestamp?));
+    let seconds_overdue = answers.clock.seconds_since(Some(object.metadata.deletion_timestamp?));
     let step = Step::new(Stage::Controller, object, "deletion");
     let finalizers = &object.metadata.finalizers;
     let is_third_party = |name: &&String| {

@@ -9,10 +9,11 @@ use std::net::IpAddr;
 
 use skiff_api::scheduling::Explanation;
 
-use super::{MAX_NODES, Scope, network};
+use super::{Clock, MAX_NODES, Scope, network};
+use crate::cluster::Cluster;
 use crate::facts::{Facts, Wanted};
 use crate::kind::Kind;
-use crate::traffic::{Reports, Revisions};
+use crate::traffic::{self, Reports, Revisions};
 
 /// Maps the kind and name of each missing object to the other namespaces that contain such an
 /// object.
@@ -75,10 +76,46 @@ pub struct Answers {
     /// [`Questions`]) no longer match this struct.
     pub is_pending: bool,
     /// The current time.
-    pub now: Option<jiff::Timestamp>,
+    pub clock: Clock,
 }
 
 impl Answers {
+    /// Returns whether these answers from a poll of the nodes lead to the same diagnosis of the
+    /// objects in `cluster` as the `earlier` answers, except for the packet counts. `wanted` has
+    /// the revisions of the diagnosed Services.
+    pub fn confirm(&self, earlier: &Self, cluster: &Cluster, wanted: Revisions) -> bool {
+        self.has_same_findings(earlier)
+            && traffic::reports_confirm(&self.reports, &earlier.reports, cluster, wanted)
+    }
+
+    /// Returns whether each Service in `cluster` has the same packet counts in both answers.
+    pub fn has_same_packet_counts(&self, earlier: &Self, cluster: &Cluster) -> bool {
+        cluster.list(Kind::Service, "").all(|service| {
+            traffic::packets_by_endpoint(&self.reports, service)
+                == traffic::packets_by_endpoint(&earlier.reports, service)
+        })
+    }
+
+    /// Compares everything that a poll fetches, except for the traffic reports and the scheduler's
+    /// explanations.
+    pub(super) fn has_same_findings(&self, earlier: &Self) -> bool {
+        // No `..` here: each new field gets a decision.
+        let Self {
+            facts,
+            logs,
+            elsewhere,
+            dns,
+            explanations: _,
+            reports: _,
+            is_pending: _,
+            clock: _,
+        } = self;
+        *facts == earlier.facts
+            && *logs == earlier.logs
+            && *elsewhere == earlier.elsewhere
+            && *dns == earlier.dns
+    }
+
     /// Replaces the fetched information by `new`, but keeps the scheduler's explanations.
     ///
     /// A node's report says when the node loaded each version of its Service rules. If the previous
@@ -111,11 +148,7 @@ impl Scope<'_> {
         questions.logs = self.logs_to_read();
         for service in self.services.iter().filter(|service| service.cluster_ip().is_some()) {
             let of_service = network::required_rule_revisions(self.cluster, service);
-            let newest = &mut questions.revisions;
-            *newest = Revisions {
-                services: newest.services.max(of_service.services),
-                slices: newest.slices.max(of_service.slices),
-            };
+            questions.revisions = questions.revisions.including(of_service);
         }
         if questions.revisions != Revisions::default() || self.root.kind.is_route() {
             let hosts = self.pods_shown_in_trace().map(|pod| pod.spec.node_name.as_str());

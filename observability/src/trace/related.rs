@@ -271,7 +271,7 @@ fn diagnose_autoscaler(scope: &Scope<'_>, answers: &Answers, autoscaler: &Object
         );
     }
     let is_young = |pod: &Object| {
-        answers.seconds_since(pod.metadata.creation_timestamp) < Some(FIRST_METRICS_SECONDS)
+        !answers.clock.has_passed(FIRST_METRICS_SECONDS, pod.metadata.creation_timestamp)
     };
     if let Some(condition) = false_condition("ScalingActive") {
         let remedy = match condition.reason.as_str() {

@@ -158,6 +158,69 @@ fn a_pod_stops_at_a_missing_or_silent_node() {
 }
 
 #[test]
+fn a_report_confirms_an_earlier_one_unless_it_has_news_for_this_cluster() {
+    let mut cluster = Cluster::default();
+    let service = json!({"spec": {"clusterIPs": ["10.96.0.1"], "ports": [{"port": 80}]}});
+    put_object(&mut cluster, Kind::Service, "s", [1, 1], service);
+    put_object(&mut cluster, Kind::Ingress, "mine", [2, 2], json!({}));
+    let wanted = crate::traffic::Revisions { services: 1, slices: 5 };
+
+    let flow = |address| json!({"address": address, "port": 80, "endpoint": "e", "packets": 1});
+    let route = |name| {
+        let recent = [json!({"status": 500, "byGateway": false, "ageMillis": 0})];
+        json!({
+            "kind": "Ingress", "namespace": "n", "name": name,
+            "classes": [0, 0, 0, 0, 1], "recent": recent,
+        })
+    };
+    let first_report = json!({
+        "passes": [{"services": 1, "slices": 5, "ageMicros": 0}],
+        "failed": false,
+        "flows": [flow("10.96.0.1"), flow("10.96.0.2")],
+        "routes": [route("mine"), route("other")],
+    });
+    let answers_with = |report: Value| {
+        let reports = [("a".into(), Ok(serde_json::from_value(report).unwrap()))].into();
+        Answers { reports, ..Answers::default() }
+    };
+    let earlier = answers_with(first_report.clone());
+
+    let cases = [
+        ("/passes/0/ageMicros", json!(3_000_000), true),
+        ("/passes/0/slices", json!(9), true),
+        ("/passes/0/slices", json!(4), false),
+        ("/failed", json!(true), false),
+        ("/flows/0/packets", json!(2), false),
+        ("/flows/1/packets", json!(2), true),
+        ("/routes/0/classes/1", json!(1), false),
+        ("/routes/1/classes/1", json!(1), true),
+        ("/routes/0/recent/0/ageMillis", json!(3_000), true),
+        ("/routes/0/recent/0/ageMillis", json!(601_000), false),
+    ];
+    for (pointer, value, expected) in cases {
+        let mut report = first_report.clone();
+        *report.pointer_mut(pointer).unwrap() = value.clone();
+        let answers = answers_with(report);
+        let is_confirmed = answers.confirm(&earlier, &cluster, wanted)
+            && answers.has_same_packet_counts(&earlier, &cluster);
+        assert_eq!(is_confirmed, expected, "{pointer} = {value}");
+    }
+}
+
+#[test]
+fn facts_confirm_earlier_facts_until_a_port_opens_or_the_start_is_over() {
+    let answers_with = |age_seconds: i64, tcp: &[&str]| {
+        let pods = json!({"p": {"sockets": {"tcp": tcp}, "ageSeconds": age_seconds}});
+        let nodes = [("a".into(), Ok(serde_json::from_value(pods).unwrap()))];
+        Answers { facts: crate::facts::Facts(nodes.into()), ..Answers::default() }
+    };
+    let earlier = answers_with(60, &[]);
+    assert!(answers_with(63, &[]).has_same_findings(&earlier));
+    assert!(!answers_with(63, &["0.0.0.0:80"]).has_same_findings(&earlier));
+    assert!(!earlier.has_same_findings(&answers_with(1, &[])));
+}
+
+#[test]
 fn rules_and_packets_come_from_reports() {
     let mut cluster = Cluster::default();
     let service =

@@ -105,7 +105,7 @@ fn warn_if_controller_has_not_processed_spec(object: &Object, answers: &Answers)
         object.kind.name()
     );
     let written = object.marks.modified.time.or(object.metadata.creation_timestamp);
-    (answers.seconds_since(written) >= Some(NORMAL_DELAY_SECONDS)).then(|| {
+    answers.clock.has_passed(NORMAL_DELAY_SECONDS, written).then(|| {
         step.warning(
             &message,
             "Check that the controller is running. The flag --without disables a controller, \

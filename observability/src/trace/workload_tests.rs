@@ -22,7 +22,7 @@ pub(super) fn put_pod(cluster: &mut Cluster, container: Value, has_crashed: bool
 
 pub(super) fn last_step_of_pod_trace(cluster: &Cluster, second: i64, log: &str) -> Step {
     let logs = [(("p".into(), String::new()), log.into())].into();
-    let answers = Answers { now: Timestamp::from_second(second).ok(), logs, ..Answers::default() };
+    let answers = Answers { clock: Clock::at_second(second), logs, ..Answers::default() };
     compute_trace(cluster, Kind::Pod, "p", &answers).steps.pop().unwrap()
 }
 
@@ -147,7 +147,7 @@ fn a_replica_set_without_a_controller_is_pointed_out() {
     put_object(&mut cluster, Kind::Deployment, "d", [1, 1], json!({"spec": {"replicas": 1}}));
     let metadata = json!({"generation": 1, "ownerReferences": [{"uid": "d", "controller": true}]});
     put_object(&mut cluster, Kind::ReplicaSet, "r", [2, 2], json!({"metadata": metadata}));
-    let answers = Answers { now: Timestamp::from_second(10).ok(), ..Answers::default() };
+    let answers = Answers { clock: Clock::at_second(10), ..Answers::default() };
     let step = compute_trace(&cluster, Kind::Deployment, "d", &answers).steps.pop().unwrap();
     assert!(step.message.starts_with("The ReplicaSet controller has not"), "{step:?}");
 }
@@ -233,7 +233,7 @@ fn a_job_without_a_controller_is_pointed_out() {
     for (modified, second, is_named) in [(1, 10, true), (1, 9, false), (2, 10, false)] {
         let mut cluster = Cluster::default();
         put_object(&mut cluster, Kind::Job, "j", [1, modified], json!({}));
-        let answers = Answers { now: Timestamp::from_second(second).ok(), ..Answers::default() };
+        let answers = Answers { clock: Clock::at_second(second), ..Answers::default() };
         let step = compute_trace(&cluster, Kind::Job, "j", &answers).steps.pop().unwrap();
         assert_eq!(step.message.starts_with("The Job controller has not"), is_named, "{step:?}");
     }

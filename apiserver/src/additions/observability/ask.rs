@@ -19,7 +19,7 @@ use skiff_api::scheduling::Explanation;
 use skiff_observability::facts::{Facts, Wanted};
 use skiff_observability::kind::Kind;
 use skiff_observability::trace::{
-    Answers, Elsewhere, ObservedPod, PodObservations, PodQuestion, Questions,
+    Answers, Clock, Elsewhere, ObservedPod, PodObservations, PodQuestion, Questions,
 };
 use skiff_observability::traffic::{Report, Reports, Revisions};
 use tokio::time::timeout;
@@ -136,8 +136,8 @@ impl<'a> DiagnosticDataFetcher<'a> {
             let dns = objects.get_shared("", "services", "kube-system", "kube-dns");
             let dns = dns.and_then(|service| service["spec"]["clusterIP"].as_str()?.parse().ok());
             let elsewhere = elsewhere.unwrap_or_default();
-            let now = Some(jiff::Timestamp::now());
-            Answers { explanations, reports, facts, logs, elsewhere, dns, is_pending: false, now }
+            let clock = Clock::at(jiff::Timestamp::now());
+            Answers { explanations, reports, facts, logs, elsewhere, dns, is_pending: false, clock }
         })
     }
 
@@ -188,11 +188,7 @@ impl<'a> DiagnosticDataFetcher<'a> {
             return agents.get_traffic_report(node, wanted, self.user.is_some()).await;
         }
         let send = |node: String, all_wanted: Vec<Revisions>| {
-            let newest =
-                all_wanted.into_iter().fold(Revisions::default(), |newest, next| Revisions {
-                    services: newest.services.max(next.services),
-                    slices: newest.slices.max(next.slices),
-                });
+            let newest = all_wanted.into_iter().fold(Revisions::default(), Revisions::including);
             async move { agents.get_traffic_report(&node, newest, true).await }.boxed()
         };
         let answer =
@@ -261,7 +257,11 @@ impl<'a> DiagnosticDataFetcher<'a> {
     }
 
     fn agent_client(self) -> AgentClient {
-        AgentClient { registry: Arc::clone(&self.state.registry), timeout: self.timeout }
+        AgentClient {
+            registry: Arc::clone(&self.state.registry),
+            timeout: self.timeout,
+            is_polling: self.is_stream,
+        }
     }
 
     async fn read_log_tails(
@@ -367,6 +367,8 @@ impl<'a> DiagnosticDataFetcher<'a> {
 struct AgentClient {
     registry: Arc<ObjectRegistry>,
     timeout: Duration,
+    /// Whether the requests are repeated regularly, so that their connections are worth keeping.
+    is_polling: bool,
 }
 
 impl AgentClient {
@@ -410,7 +412,12 @@ impl AgentClient {
 
     async fn get_bytes(&self, node: &str, path: &str) -> Result<Bytes, AgentRequestError> {
         let read = async {
-            let response = self.registry.streams.get_from_agent(node, path).await;
+            let streams = &self.registry.streams;
+            let response = if self.is_polling {
+                streams.poll_agent(node, path).await
+            } else {
+                streams.get_from_agent(node, path).await
+            };
             let response = response.map_err(|error| match u16::from(error.code) {
                 404 => AgentRequestError::NoAgent(node.to_owned()),
                 _ => AgentRequestError::Refused(error.message),

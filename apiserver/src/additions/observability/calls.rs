@@ -12,7 +12,7 @@ use futures::future::{BoxFuture, join_all};
 use skiff_observability::cluster::{Cluster, Key};
 use skiff_observability::kind::Kind;
 use skiff_observability::trace::{
-    Answers, CallAnswers, CallGraph, CallQuestions, Questions, Scope,
+    Answers, CallAnswers, CallGraph, CallQuestions, Clock, Questions, Scope,
 };
 use tokio::time::Instant;
 
@@ -40,6 +40,7 @@ pub(super) struct CallFollower {
     /// The namespaces that the user may not read.
     forbidden_namespaces: BTreeSet<String>,
     answers: CallAnswers,
+    clock: Clock,
     /// In a watched trace, these schedules decide when the logs of each namespace are read again.
     log_schedules: BTreeMap<String, LogReadSchedule>,
 }
@@ -48,7 +49,27 @@ impl CallFollower {
     /// Builds the graph of calls from everything that is known so far.
     pub(super) fn graph<'a>(&'a self, scope: &'a Scope<'a>) -> CallGraph<'a> {
         let clusters = self.namespaces.iter().map(|(name, cache)| (name.as_str(), &cache.cluster));
-        CallGraph::new(scope, clusters.collect(), &self.answers, Some(jiff::Timestamp::now()))
+        CallGraph::new(scope, clusters.collect(), &self.answers, self.clock.clone())
+    }
+
+    /// Makes the whole graph of calls read the time from `clock`.
+    pub(super) fn set_clock(&mut self, clock: &Clock) {
+        self.clock = clock.clone();
+        for answers in self.answers.by_namespace.values_mut() {
+            answers.clock = clock.clone();
+        }
+    }
+
+    /// Returns whether objects in the called namespaces have changed, or whether another namespace
+    /// in `questions` can be loaded now.
+    pub(super) fn have_called_namespaces_changed(
+        &mut self,
+        request: TraceOrDashboardRequest<'_>,
+        questions: &CallQuestions,
+    ) -> bool {
+        // A cache that has fallen too far behind the store counts as changed.
+        self.namespaces.values_mut().any(|cache| cache.apply_waiting_changes().unwrap_or(true))
+            || questions.namespaces.iter().any(|namespace| self.may_load(request, namespace))
     }
 
     /// Follows the calls for a trace that has a single response.
@@ -59,7 +80,7 @@ impl CallFollower {
     ) -> Self {
         let began = Instant::now();
         let time_left = || SHORT_TIMEOUT.saturating_sub(began.elapsed());
-        let mut follower = Self::default();
+        let mut follower = Self { clock: Clock::at(jiff::Timestamp::now()), ..Self::default() };
         let mut asked_pods = BTreeSet::new();
 
         // The observations of one tier reveal the next tier. These requests are fast, because the
@@ -113,6 +134,15 @@ impl CallFollower {
         }
     }
 
+    /// Returns whether a namespace exists, is not loaded yet, and is not known to be forbidden.
+    fn may_load(&self, request: TraceOrDashboardRequest<'_>, namespace: &str) -> bool {
+        let store_key = object_keys::object("", "namespaces", "", namespace);
+        self.namespaces.len() < MAX_OTHER_NAMESPACES
+            && !self.namespaces.contains_key(namespace)
+            && !self.forbidden_namespaces.contains(namespace)
+            && request.state.registry.store.snapshot().get(&store_key).is_some()
+    }
+
     /// Loads one namespace, if it exists and the user may trace its Services.
     async fn load_namespace(
         &mut self,
@@ -120,15 +150,10 @@ impl CallFollower {
         namespace: &str,
         watch: bool,
     ) {
-        let registry = &request.state.registry;
-        let store_key = object_keys::object("", "namespaces", "", namespace);
-        if self.namespaces.len() == MAX_OTHER_NAMESPACES
-            || self.namespaces.contains_key(namespace)
-            || self.forbidden_namespaces.contains(namespace)
-            || registry.store.snapshot().get(&store_key).is_none()
-        {
+        if !self.may_load(request, namespace) {
             return;
         }
+        let registry = &request.state.registry;
         let any_service = Key::new(Kind::Service, namespace, "");
         let Ok(selection) = select_readable_kinds(request, &any_service, watch).await else {
             self.forbidden_namespaces.insert(namespace.to_owned());
@@ -139,8 +164,9 @@ impl CallFollower {
         let weight = selection.estimate_cache_size_mib(registry);
         let Ok(permit) = request.acquire_concurrency_permit(watch, weight).await else { return };
         let reader = StoreReader::for_trace(request, &selection).await;
-        if let Ok(mut cache) = WatchedObjectCache::load(registry, selection, 0, permit).await {
-            cache.cluster.set_reader(Box::new(reader));
+        if let Ok(mut cache) = WatchedObjectCache::load(registry, selection, 0, permit).await
+            && reader.attach_to(&mut cache).is_ok()
+        {
             self.namespaces.insert(namespace.to_owned(), cache);
         }
     }
@@ -176,15 +202,18 @@ impl CallFollower {
     }
 
     /// Replaces the known answers by those of a poll. Logs that the poll has not read are kept.
-    pub(super) fn store_answers(&mut self, mut new: CallAnswers) {
+    /// Returns whether the new answers lead to the same diagnosis as the old ones.
+    pub(super) fn store_answers(&mut self, mut new: CallAnswers) -> bool {
         for (namespace, answers) in &mut new.by_namespace {
-            if let Some(earlier) = self.answers.by_namespace.remove(namespace)
+            if let Some(earlier) = self.answers.by_namespace.get(namespace)
                 && let Some(schedule) = self.log_schedules.get(namespace)
             {
-                answers.logs.extend(schedule.logs_to_carry_over(earlier.logs));
+                answers.logs.extend(schedule.logs_to_carry_over(earlier.logs.clone()));
             }
         }
+        let is_confirmed = new.confirm(&self.answers);
         self.answers = new;
+        is_confirmed
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use skiff_observability::cluster::{Cluster, Key, Version};
 use skiff_observability::kind::Kind;
+use skiff_observability::reader::ObjectReader;
 use skiff_panics::{Work, spawn_blocking};
 use skiff_store::{Entry, Event, KeyRange, Revision, StoreError, Watch};
 
@@ -59,6 +60,9 @@ pub(super) struct WatchedObjectCache {
     /// The objects that were added, changed or removed. The trace or dashboard that uses this cache
     /// empties the set when it has handled them.
     pub(super) changed: BTreeSet<Key>,
+    /// Whether the watch has reported a write since [`Self::forget_changes`]. This includes writes
+    /// to objects that are not in the cache, but that the cluster's reader can read.
+    has_seen_write: bool,
     selection: ObjectSelection,
     registry: Arc<ObjectRegistry>,
     watch: Watch,
@@ -72,7 +76,9 @@ pub(super) struct WatchedObjectCache {
 
 impl Drop for WatchedObjectCache {
     fn drop(&mut self) {
-        if std::mem::take(&mut self.cluster).size() >= MIN_OBJECTS_FOR_TRIM {
+        let size = std::mem::take(&mut self.cluster).size();
+        self.registry.observed_objects.forget_unused();
+        if size >= MIN_OBJECTS_FOR_TRIM {
             skiff_malloc::trim();
         }
     }
@@ -97,6 +103,7 @@ impl WatchedObjectCache {
             let mut mirror = Self {
                 cluster: Cluster::of(&selection.kinds),
                 changed: BTreeSet::new(),
+                has_seen_write: false,
                 watch: store.watch_ranges(selection.store_key_ranges(), newest.revision())?,
                 selection,
                 registry,
@@ -121,6 +128,26 @@ impl WatchedObjectCache {
         spawn_blocking(Work::Request, "a trace", load_objects).await.map_err(internal)?
     }
 
+    /// Lets traces read further objects through `reader`. A write in one of the reader's
+    /// `other_ranges` then counts as a change, because it may change a trace.
+    pub(super) fn set_reader(
+        &mut self,
+        reader: Box<dyn ObjectReader>,
+        other_ranges: Vec<KeyRange>,
+    ) -> Result<(), StoreError> {
+        let mut ranges = self.selection.store_key_ranges();
+        ranges.extend(other_ranges);
+        self.watch = self.registry.store.watch_ranges(ranges, self.watch.revision())?;
+        self.cluster.set_reader(reader);
+        Ok(())
+    }
+
+    /// Forgets which objects have changed. Returns whether there were any since the last call.
+    pub(super) fn forget_changes(&mut self) -> bool {
+        self.changed.clear();
+        std::mem::take(&mut self.has_seen_write)
+    }
+
     /// Waits for changes in the store, and applies them to this cache of objects. This method is
     /// cancel-safe.
     pub(super) async fn apply_next_changes(&mut self) -> Result<(), StoreError> {
@@ -140,8 +167,8 @@ impl WatchedObjectCache {
     }
 
     /// Applies the changes that the store already has, without waiting for more. This is for a cache
-    /// whose changes do not wake up its owner.
-    pub(super) fn apply_waiting_changes(&mut self) -> Result<(), StoreError> {
+    /// whose changes do not wake up its owner. Returns whether there were any changes.
+    pub(super) fn apply_waiting_changes(&mut self) -> Result<bool, StoreError> {
         let newest = self.registry.store.revision();
         while self.watch.revision() < newest {
             let events = self.watch.try_next()?;
@@ -150,8 +177,7 @@ impl WatchedObjectCache {
             }
             events.iter().for_each(|event| self.apply_event(event));
         }
-        self.changed.clear();
-        Ok(())
+        Ok(self.forget_changes())
     }
 
     /// Sets how long this cache waits before it applies the next changes. The wait grows with the
@@ -179,10 +205,12 @@ impl WatchedObjectCache {
     }
 
     fn apply_event(&mut self, event: &Event) {
+        self.has_seen_write = true;
         if let Some(entry) = &event.entry {
             event.previous.iter().chain([entry]).for_each(|version| self.put_entry(version));
         } else if let Some(key) = self.selected_object_key(event.key()) {
             self.cluster.remove(&key);
+            self.registry.observed_objects.forget(&key);
             self.changed.insert(key);
         }
     }
@@ -198,7 +226,7 @@ impl WatchedObjectCache {
             created: marks.look_up_revision(entry.created),
             modified: marks.look_up_revision(entry.modified),
         };
-        if let Err(error) = self.cluster.put(&key, version) {
+        if let Err(error) = self.registry.observed_objects.put(&mut self.cluster, &key, version) {
             tracing::debug!(key = %entry.key, %error, "leaving an unreadable object out of traces");
         }
         self.changed.insert(key);

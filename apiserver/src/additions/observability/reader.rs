@@ -10,8 +10,9 @@ use skiff_observability::kind::Kind;
 use skiff_observability::reader::{
     CLUSTER_RESOURCES, NAMESPACED_RESOURCES, ObjectReader, ResourceName,
 };
+use skiff_store::StoreError;
 
-use super::mirror::ObjectSelection;
+use super::mirror::{ObjectSelection, WatchedObjectCache};
 use super::{TraceOrDashboardRequest, authorization_attributes};
 use crate::authz::Attributes;
 use crate::registry::ObjectRegistry;
@@ -57,6 +58,17 @@ impl StoreReader {
             }
         }
         Self { registry, permitted }
+    }
+
+    /// Gives this reader to the traces that use `mirror`.
+    pub(super) fn attach_to(self, mirror: &mut WatchedObjectCache) -> Result<(), StoreError> {
+        let mut other_ranges = Vec::new();
+        for (resource, namespace) in &self.permitted {
+            if Kind::of_resource(resource.group, resource.plural).is_none() {
+                other_ranges.push(object_keys::range(resource.group, resource.plural, namespace));
+            }
+        }
+        mirror.set_reader(Box::new(self), other_ranges)
     }
 }
 

@@ -1,9 +1,9 @@
 //! Combines the requests that watched traces and open dashboards send to the agents of nodes.
 //!
-//! Each request to an agent needs a TLS connection, and causes work for Docker and `nft`. So all
-//! traces and dashboards poll the nodes at the same moments. Their queries for one node are sent as
-//! one request. The number of requests then does not grow with the number of clients. Responses are
-//! not cached, so a response is never older than its query.
+//! Each request to an agent causes work for Docker and `nft`. So all traces and dashboards poll the
+//! nodes at the same moments. Their queries for one node are sent as one request. The number of
+//! requests then does not grow with the number of clients. Responses are not cached, so a response
+//! is never older than its query.
 //!
 //! Sharing a response is safe, because its content does not depend on the user. Each trace or
 //! dashboard shows the parts about an object only if its user may read that object. Logs are never

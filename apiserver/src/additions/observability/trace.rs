@@ -1,6 +1,8 @@
 //! Serves the trace of one object, at `/skiff/trace?kind=&namespace=&name=[&pods=N][&watch=true]`.
 //!
-//! With `watch=true`, the whole trace is sent as one line of JSON each time that it changes.
+//! With `watch=true`, the whole trace is sent as one line of JSON each time that it changes. The
+//! nodes are polled regularly, but the trace is computed again only if one of its inputs has
+//! changed: an object, the answer of a node, or the answer of the [`Clock`].
 
 use std::sync::Arc;
 
@@ -12,7 +14,7 @@ use kube::Client;
 use skiff_observability::cluster::Key;
 use skiff_observability::kind::Kind;
 use skiff_observability::trace::{
-    Answers, CallQuestions, DEFAULT_PODS, Diagnosis, LogSources, Questions, Scope, Trace,
+    Answers, CallQuestions, Clock, DEFAULT_PODS, Diagnosis, LogSources, Questions, Scope, Trace,
 };
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
@@ -68,7 +70,7 @@ pub(super) async fn serve_trace(
     let mut mirror =
         WatchedObjectCache::load(&request.state.registry, selection, REPLAYED_REVISIONS, permit)
             .await?;
-    mirror.cluster.set_reader(Box::new(reader));
+    reader.attach_to(&mut mirror)?;
     if watch {
         let state = Arc::clone(request.state);
         let user = request.user.clone();
@@ -182,7 +184,7 @@ impl ObjectToTrace {
         loop {
             // Find out which data the trace needs from the nodes and the scheduler, in addition to
             // the API objects.
-            mirror.changed.clear();
+            mirror.forget_changes();
             let scope = Scope::of(&mirror.cluster, &self.key, self.max_pods);
             let mut wanted = scope
                 .as_ref()
@@ -198,7 +200,9 @@ impl ObjectToTrace {
                     fact_collector.scheduler_explanations(namespace, &pods).await;
                 explained_pods = pods;
             }
-            answers.now = Some(jiff::Timestamp::now());
+            let clock = Clock::at(jiff::Timestamp::now());
+            answers.clock = clock.clone();
+            follower.set_clock(&clock);
             answers.is_pending = wanted != answered_questions || sources != log_sources_read;
             let began = Instant::now();
             let call_questions = match &scope {
@@ -225,10 +229,10 @@ impl ObjectToTrace {
                 lines_tx.send(line).await.ok()?;
             }
 
-            // Wait until an object changes or the nodes' responses arrive. Meanwhile, poll the
-            // nodes when a poll is due. Starting a poll does not end the wait, because it changes
-            // nothing in the trace.
-            let has_questions = answers.is_pending || wanted != Questions::default();
+            // Wait until an input of the trace changes. Meanwhile, poll the nodes when a poll is
+            // due.
+            let was_pending = answers.is_pending;
+            let has_questions = was_pending || wanted != Questions::default();
             loop {
                 let may_ask = has_questions && pending_answers.is_terminated();
                 tokio::select! {
@@ -249,14 +253,29 @@ impl ObjectToTrace {
                     }
                     (new_answers, call_answers) = &mut pending_answers => {
                         let mut new_answers: Answers = new_answers;
-                        follower.store_answers(call_answers);
-                        let known_logs = std::mem::take(&mut answers.logs);
+                        let known_logs = answers.logs.clone();
                         new_answers.logs.extend(schedule.logs_to_carry_over(known_logs));
+                        let are_calls_confirmed = follower.store_answers(call_answers);
+                        let are_answers_confirmed = are_calls_confirmed
+                            && new_answers.confirm(&answers, &mirror.cluster, wanted.revisions)
+                            && new_answers.has_same_packet_counts(&answers, &mirror.cluster);
                         answers.update(new_answers);
                         answered_questions = std::mem::take(&mut questions_in_flight);
                         log_sources_read = std::mem::take(&mut log_sources_in_flight);
                         next_round_at = state.shared_questions.next_node_poll_time();
-                        break;
+
+                        let has_same_questions = !was_pending
+                            && answered_questions == wanted
+                            && log_sources_read == sources
+                            && polled_call_questions == call_questions;
+                        let is_trace_current = has_same_questions
+                            && are_answers_confirmed
+                            && !clock.has_expired_at(jiff::Timestamp::now())
+                            && !mirror.forget_changes()
+                            && !follower.have_called_namespaces_changed(request, &call_questions);
+                        if !is_trace_current {
+                            break;
+                        }
                     }
                 }
             }

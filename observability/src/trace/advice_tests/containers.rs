@@ -1,10 +1,8 @@
 //! Tests the advice for containers that fail because of a wrong path, variable, program or image.
 
-use jiff::Timestamp;
-
 use super::*;
 use crate::facts::{ImageFacts, PodFacts};
-use crate::trace::State;
+use crate::trace::{Clock, State};
 
 const CRASHED: &str = "terminated: {exitCode: 1}";
 
@@ -125,8 +123,8 @@ fn a_starting_container_may_look_for_an_optional_file() {
         );
         let cluster = cluster_of(&manifests, &[]);
         for (uptime, is_reported) in [(1, false), (30, true)] {
-            let now = Timestamp::from_second(uptime).ok();
-            let answers = Answers { now, ..answers_with_log("/etc/app.yaml: No such file") };
+            let clock = Clock::at_second(uptime);
+            let answers = Answers { clock, ..answers_with_log("/etc/app.yaml: No such file") };
             let step = last_step(&cluster, Kind::Pod, "p", &answers);
             assert_eq!(step.state >= State::Warning, is_reported, "{specs}: {step:?}");
         }

@@ -147,8 +147,8 @@ impl<'a> Checker<'a> {
         }
         // It is normal that a pod refuses connections while it is not ready.
         let ready = server.condition("Ready").filter(|condition| condition.status == "True")?;
-        let seconds_ready = self.missing_answers.seconds_since(ready.last_transition_time);
         let age_seconds = checked.call.connection?.age_seconds;
+        let seconds_ready = self.missing_answers.clock.seconds_since(ready.last_transition_time);
         let was_ready = seconds_ready.is_none_or(|seconds| seconds > age_seconds + 1);
         let failure = checked.recent_failure().filter(|_| was_ready)?;
         let cause = format!("its connections to pod {} {failure}", server.name());

@@ -6,16 +6,14 @@
 
 use std::net::IpAddr;
 
-use jiff::Timestamp;
-
 use super::observations::{
     ConnectionAttempt, DEFAULT_DOMAIN, Lookup, LookupResult, Outcome, PodObservations,
 };
 use super::targets::{Namespaces, Target};
 use crate::cluster::Cluster;
 use crate::object::{Container, Object};
-use crate::trace::NORMAL_DELAY_SECONDS;
 use crate::trace::container::{Place, configured_addresses, has_other_meaning};
+use crate::trace::{Clock, NORMAL_DELAY_SECONDS};
 
 /// The maximum number of calls that are checked for one pod.
 const MAX_CALLS: usize = 24;
@@ -47,13 +45,13 @@ pub(super) fn calls_of<'a>(
     cluster: &'a Cluster,
     namespaces: &mut Namespaces<'a>,
     observations: &PodObservations,
-    now: Option<Timestamp>,
+    clock: &Clock,
 ) -> Vec<Call<'a>> {
     let containers = Vec::from_iter(pod.all_containers().filter(|spec| is_active(pod, spec)));
     if containers.is_empty() {
         return Vec::new();
     }
-    let is_pod_in_trouble = is_in_trouble(pod, now);
+    let is_pod_in_trouble = is_in_trouble(pod, clock);
     let mut collector =
         CallCollector { pod, namespaces, observations, is_pod_in_trouble, calls: Vec::new() };
     let lookups = observations.lookups(&pod.metadata.namespace);
@@ -313,12 +311,8 @@ fn is_active(pod: &Object, container: &Container) -> bool {
     }
 }
 
-fn is_in_trouble(pod: &Object, now: Option<Timestamp>) -> bool {
-    let has_had_time = |started: Option<Timestamp>| {
-        let times = now.zip(started);
-        times
-            .is_some_and(|(now, start)| now.as_second() - start.as_second() >= NORMAL_DELAY_SECONDS)
-    };
+fn is_in_trouble(pod: &Object, clock: &Clock) -> bool {
+    let has_had_time = |started| clock.has_passed(NORMAL_DELAY_SECONDS, started);
     !pod.has_true_condition("Ready")
         && pod.all_container_statuses().any(|status| {
             let has_failed =

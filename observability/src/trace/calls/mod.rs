@@ -38,10 +38,8 @@ mod report;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use jiff::Timestamp;
-
 use super::network::{live_pods_selected_by, template_matches_selector};
-use super::{Answers, DEFAULT_PODS, MAX_LOOKUPS, MAX_NODES, Questions, Scope};
+use super::{Answers, Clock, DEFAULT_PODS, MAX_LOOKUPS, MAX_NODES, Questions, Scope};
 use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
 use crate::object::Object;
@@ -94,6 +92,20 @@ pub struct CallAnswers {
     pub by_namespace: BTreeMap<String, Answers>,
 }
 
+impl CallAnswers {
+    /// Returns whether these answers lead to the same diagnosis as the `earlier` answers.
+    pub fn confirm(&self, earlier: &Self) -> bool {
+        let is_confirmed = |(namespace, answers): (&String, &Answers)| {
+            earlier.by_namespace.get(namespace).is_some_and(|earlier| {
+                answers.explanations == earlier.explanations && answers.has_same_findings(earlier)
+            })
+        };
+        self.observations == earlier.observations
+            && self.by_namespace.len() == earlier.by_namespace.len()
+            && self.by_namespace.iter().all(is_confirmed)
+    }
+}
+
 /// The traced application, and all applications that it calls directly or through other tiers.
 pub struct CallGraph<'a> {
     traced: &'a Scope<'a>,
@@ -103,7 +115,7 @@ pub struct CallGraph<'a> {
     called: BTreeMap<&'a str, Application<'a>>,
     namespaces: Namespaces<'a>,
     answers: &'a CallAnswers,
-    now: Option<Timestamp>,
+    clock: Clock,
 }
 
 /// The pods behind a called Service, and their own calls.
@@ -120,13 +132,13 @@ impl<'a> CallGraph<'a> {
         traced: &'a Scope<'a>,
         other_namespaces: BTreeMap<&'a str, &'a Cluster>,
         answers: &'a CallAnswers,
-        now: Option<Timestamp>,
+        clock: Clock,
     ) -> Self {
         let mut clusters = other_namespaces;
         clusters.insert(&traced.root.metadata.namespace, traced.cluster);
         let namespaces = Namespaces::new(traced.cluster, clusters);
         let mut graph =
-            Self { traced, calls: Vec::new(), called: BTreeMap::new(), namespaces, answers, now };
+            Self { traced, calls: Vec::new(), called: BTreeMap::new(), namespaces, answers, clock };
         if !traced.cluster.may_read(Kind::Service) {
             return graph;
         }
@@ -220,7 +232,7 @@ impl<'a> CallGraph<'a> {
                 cluster,
                 &mut self.namespaces,
                 observations,
-                self.now,
+                &self.clock,
             ));
         }
         calls

@@ -14,7 +14,7 @@ pub(super) const DEFAULT_DOMAIN: &str = "cluster.local";
 
 /// The part of the response of an agent's `/podCalls` endpoint that describes one pod. It covers the
 /// last five minutes.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodObservations {
     cluster_domain: String,
@@ -26,7 +26,7 @@ pub struct PodObservations {
 }
 
 /// The most recent DNS query of a pod for one name.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct DnsQuery {
     name: String,
@@ -36,7 +36,7 @@ struct DnsQuery {
 }
 
 /// The most recent attempt of a pod to connect to one address and port.
-#[derive(Debug, Clone, Copy, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ConnectionAttempt {
     pub(super) destination: SocketAddr,

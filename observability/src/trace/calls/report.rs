@@ -89,8 +89,9 @@ impl CallGraph<'_> {
     /// calls. `answers` are the answers to the questions of the traced object's own scope.
     pub fn diagnosis(&self, answers: &Answers) -> Diagnosis {
         let mut diagnosis = self.traced.diagnosis(answers);
+        let clock = self.clock.clone();
         let missing_answers =
-            Answers { is_pending: true, now: self.now, dns: answers.dns, ..Answers::default() };
+            Answers { is_pending: true, clock, dns: answers.dns, ..Answers::default() };
         let mut chains = Checker::new(self, &missing_answers).check_calls(self.traced, &self.calls);
 
         chains = chains.into_iter().map(|chain| self.prefer_own_step(chain, &diagnosis)).collect();

@@ -18,7 +18,7 @@ use crate::trace::container::REFERS_TO_LOCALHOST;
 use crate::trace::network::{
     Connection, End, PolicyVerdict, blocked_dns_warning, live_pods_selected_by,
 };
-use crate::trace::{Answers, Diagnosis, Scope, Stage, State, Step};
+use crate::trace::{Answers, Clock, Diagnosis, Scope, Stage, State, Step};
 
 /// The maximum number of a Service's pods whose NetworkPolicies are checked for one call.
 const MAX_CHECKED_SERVERS: usize = 10;
@@ -108,7 +108,7 @@ impl<'a> Checker<'a> {
                 (!is_only_advertised).then(|| checked.denied_by(policy, finding)),
             );
         }
-        if let Some(step) = call.check_observed_connection(self.graph.now) {
+        if let Some(step) = call.check_observed_connection(&self.graph.clock) {
             return vec![step];
         }
 
@@ -318,7 +318,7 @@ impl<'a> ServiceCall<'a> {
     }
 
     /// Returns a warning if the pod's connections fail, although the objects show no reason.
-    fn check_observed_connection(&self, now: Option<jiff::Timestamp>) -> Option<CallStep> {
+    fn check_observed_connection(&self, clock: &Clock) -> Option<CallStep> {
         let failure = self.checked.recent_failure()?;
         let connection = self.checked.call.connection?;
 
@@ -342,7 +342,7 @@ impl<'a> ServiceCall<'a> {
             .chain([self.checked.call.pod]);
         let last_change = changed_objects.filter_map(|object| object.marks.modified.time).max();
         let age = SignedDuration::from_secs(connection.age_seconds).saturating_add(RULE_DELAY);
-        if last_change > now?.checked_sub(age).ok() {
+        if last_change > clock.now()?.checked_sub(age).ok() {
             return None;
         }
 

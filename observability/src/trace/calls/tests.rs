@@ -1,6 +1,7 @@
 //! Tests the checks of calls with invented objects and observations. `tests/e2e/mistakes/calls.yaml`
 //! tests them with real pods.
 
+use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::*;
@@ -112,7 +113,7 @@ impl World {
         let scope = Scope::of(&self.clusters["shop"], &Key::new(Kind::Pod, "shop", "web"), 1);
         let scope = scope.unwrap();
         let clusters = self.clusters.iter().map(|(name, cluster)| (*name, cluster)).collect();
-        work(&CallGraph::new(&scope, clusters, &self.answers, answers_at_now().now))
+        work(&CallGraph::new(&scope, clusters, &self.answers, answers_at_now().clock))
     }
 
     fn trace(&self) -> Diagnosis {
@@ -138,7 +139,7 @@ impl World {
 
 fn answers_at_now() -> Answers {
     let dns = Some([10, 96, 0, 10].into());
-    Answers { now: Timestamp::from_second(NOW).ok(), dns, ..Answers::default() }
+    Answers { clock: Clock::at_second(NOW), dns, ..Answers::default() }
 }
 
 fn put(cluster: &mut Cluster, kind: Kind, namespace: &str, name: &str, mut object: Value) {

@@ -205,10 +205,10 @@ impl TracedContainer<'_> {
                 self.append_log_command(finding).into_failed_trace_step(step, &message)
             }
             None => Step {
-                state: if self.uptime_seconds() < Some(LONG_INIT_SECONDS) {
-                    State::Waiting
-                } else {
+                state: if self.has_run_for(LONG_INIT_SECONDS) {
                     State::Warning
+                } else {
+                    State::Waiting
                 },
                 advice: Some(format!("See what the container is doing: {}", self.log_command())),
                 ..step.mark_as_waiting(&message)
@@ -219,7 +219,7 @@ impl TracedContainer<'_> {
     /// Returns a warning that explains the container's last exit, if the container was restarted
     /// recently.
     fn recent_restart_warning(&self) -> Option<Step> {
-        self.events.first().filter(|_| self.uptime_seconds() < Some(RECENT_FAILURE_SECONDS))?;
+        self.events.first().filter(|_| !self.has_run_for(RECENT_FAILURE_SECONDS))?;
         // Use the log only if it comes from the previous run. The current log cannot explain the
         // earlier exit.
         let log = self.log.filter(|_| self.is_previous_log);
@@ -272,14 +272,24 @@ impl TracedContainer<'_> {
             .min_by_key(|mark| mark.revision)
     }
 
-    /// Returns the number of seconds since the container started, or `None` if it is not running.
-    fn uptime_seconds(&self) -> Option<i64> {
-        self.answers.seconds_since(self.status.state.running.as_ref()?.started_at)
+    /// Returns when the container started, or `None` if it is not running.
+    fn running_since(&self) -> Option<jiff::Timestamp> {
+        self.status.state.running.as_ref()?.started_at
+    }
+
+    /// Returns whether the container is running, and started at least `seconds` ago.
+    fn has_run_for(&self, seconds: i64) -> bool {
+        self.answers.clock.has_passed(seconds, self.running_since())
+    }
+
+    /// Returns whether the container is running, and started less than `seconds` ago.
+    fn has_started_within(&self, seconds: i64) -> bool {
+        self.answers.clock.is_within(seconds, self.running_since())
     }
 
     /// Returns whether the container has been running for as long as a normal start may take.
     fn has_had_time_to_start(&self) -> bool {
-        self.uptime_seconds() >= Some(NORMAL_DELAY_SECONDS)
+        self.has_run_for(NORMAL_DELAY_SECONDS)
     }
 
     /// Returns the `runAsUser` of the container or its pod, unless that user is root.

@@ -48,9 +48,7 @@ impl TracedContainer<'_> {
                 .or_else(|| Some(finding.into_failed_trace_step(step, &waiting)));
         }
         let delay = probe.initial_delay_seconds;
-        if delay > NORMAL_DELAY_SECONDS
-            && self.uptime_seconds().is_some_and(|uptime| uptime < delay)
-        {
+        if delay > NORMAL_DELAY_SECONDS && self.has_started_within(delay) {
             let message =
                 format!("{waiting}: initialDelaySeconds delays the first check by {delay} s");
             return Some(match delay {
@@ -67,8 +65,7 @@ impl TracedContainer<'_> {
         // probe's latest failure Event shows an HTTP status from 400 to 499.
         let result =
             self.newest_event(reasons::UNHEALTHY, probe_type).map_or("", |event| &event.message);
-        let is_early = probe_type == STARTUP
-            || self.uptime_seconds().is_some_and(|uptime| uptime < NORMAL_DELAY_SECONDS);
+        let is_early = probe_type == STARTUP || self.has_started_within(NORMAL_DELAY_SECONDS);
         let is_rejected = matches!(messages::http_status_in(result), Some(400..500));
         let is_starting = is_early && self.status.restart_count == 0 && !is_rejected;
         // The last probe may have failed with "connection refused". Ignore that failure if the pod
@@ -88,8 +85,9 @@ impl TracedContainer<'_> {
         let event = self
             .newest_event(reasons::UNHEALTHY, LIVENESS)
             .filter(|_| !self.status.is_restarted())?;
-        let age = self.answers.seconds_since(event.last_timestamp)?;
-        let is_current = age <= probe.period_seconds + probe.timeout_seconds;
+        // The next probe has ended by then. One second is added, because Events have whole seconds.
+        let lifetime = probe.period_seconds + probe.timeout_seconds + 1;
+        let is_current = self.answers.clock.is_within(lifetime, event.last_timestamp);
         let has_opened = contains_any_phrase(&event.message, system::REFUSED)
             && network_target_of(probe)
                 .and_then(|target| self.check_pod_listens_on_probe_port(target))
@@ -274,7 +272,7 @@ impl TracedContainer<'_> {
         let probes = [&self.spec.readiness_probe, &self.spec.liveness_probe];
         let delay = probes.into_iter().flatten().map(|probe| probe.initial_delay_seconds).max();
         let is_starting = self.spec.startup_probe.is_some() && !self.status.started
-            || self.uptime_seconds().is_some_and(|uptime| Some(uptime) < delay);
+            || delay.is_some_and(|delay| self.has_started_within(delay));
         is_starting
             && self.status.restart_count == 0
             && self.spec.ports.iter().any(|declared| declared.container_port == port)

@@ -12,7 +12,7 @@ use crate::kind::Kind;
 use crate::marks::Milestone;
 use crate::object::Object;
 use crate::trace::workload;
-use crate::traffic::{self, FlowIndex, Report, Reports, Revisions, RuleLoadState};
+use crate::traffic::{self, Report, Reports, Revisions, RuleLoadState};
 
 /// Maximum number of endpoints whose packet counts one message lists.
 const MAX_LISTED_ENDPOINTS: usize = 4;
@@ -165,7 +165,7 @@ fn diagnose_service_rules_on_node(
 
 fn describe_service_packet_counts(service: &Object, slices: &[&Object], reports: &Reports) -> Step {
     let step = Step::new(Stage::Packets, service, "");
-    let packets = FlowIndex::new(reports).packets_by_endpoint(service);
+    let packets = traffic::packets_by_endpoint(reports, service);
     if packets.is_empty() {
         return step.mark_as_unchecked(
             "None yet; nodes count packets only while somebody is watching a trace or the \

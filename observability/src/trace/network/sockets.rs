@@ -10,9 +10,6 @@ use crate::trace::correction::Correction;
 
 /// Maximum number of ports of one Service that `skiffctl trace` checks.
 pub(super) const MAX_PORTS: usize = 20;
-/// If a container is younger than this and the pod has no listening socket, the trace assumes that
-/// the container is still starting.
-const STARTUP_ALLOWANCE_SECONDS: i64 = 3;
 
 /// A pod that the Service selects, with its listening sockets as reported by its node. The Service
 /// forwards to the pod's port `number`.
@@ -121,9 +118,8 @@ impl ServicePortCheck<'_> {
     }
 
     fn is_starting(&self, target: &TargetPod<'_>) -> bool {
-        let age =
-            self.answers.facts.current_facts_of(target.pod).and_then(|facts| facts.age_seconds);
-        target.sockets.is_empty() && age.is_some_and(|age| age < STARTUP_ALLOWANCE_SECONDS)
+        let facts = self.answers.facts.current_facts_of(target.pod);
+        target.sockets.is_empty() && facts.is_some_and(|facts| facts.has_just_started)
     }
 
     /// Returns a failure for the `skiffctl trace` report if `targetPort` is a name that no selected
