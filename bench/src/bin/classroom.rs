@@ -6,28 +6,35 @@
 //!
 //! No browser runs. To simulate a tab, the benchmark sends the requests that the dashboard sends
 //! while it shows the overview and the trace of a Deployment. These requests use the student's
-//! kubeconfig.
+//! kubeconfig, and share one WebSocket for each tab.
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use clap::Parser;
-use futures::{AsyncBufReadExt as _, TryStreamExt as _};
+use futures::{SinkExt as _, TryStreamExt as _};
+use http::{Request, StatusCode, header};
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_bench::report::{megabytes, spread};
 use skiff_bench::{IMAGE, process};
 use skiff_tests::{Lab, client_of, eventually, run, skiff, skiffctl};
 use tokio::task::JoinSet;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::handshake::client::generate_key;
+use tokio_tungstenite::tungstenite::protocol::Role;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 const ROUNDS: usize = 5;
 const REPLICAS: u32 = 2;
-/// The interval at which the dashboard reloads the object whose panel is open. The dashboard
-/// reloads the object only if the overview has reported a change.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// A tab follows the overview, the trace of the open Deployment, and that Deployment itself.
+const STREAMS_PER_TAB: usize = 3;
 /// The time to wait before a measurement, so that the cluster can finish its start-up work.
 const START_UP_DELAY: Duration = Duration::from_secs(8);
 
@@ -71,30 +78,9 @@ fn main() -> anyhow::Result<()> {
     for student in &class.students {
         let kubeconfig = files.path().join(format!("{student}.kubeconfig"));
         let client = runtime.block_on(client_of(&kubeconfig, server.trim()));
-        let overview = format!("/skiff/picture?namespace={student}");
-        let trace = format!("/skiff/trace?kind=Deployment&namespace={student}&name=web&watch=true");
-        let object = format!("/apis/apps/v1/namespaces/{student}/deployments/web");
         for _ in 0..args.tabs {
-            let has_changed = Arc::new(AtomicBool::new(true));
-            let id = format!("Deployment/{student}/web");
-            let changed = Arc::clone(&has_changed);
-            let note_change = move |line: Value| {
-                changed.fetch_or(line["items"].get(&id).is_some(), Ordering::Relaxed);
-            };
-            let overview = follow_json_stream(
-                client.clone(),
-                overview.clone(),
-                Arc::clone(&opened),
-                note_change,
-            );
-            let trace =
-                follow_json_stream(client.clone(), trace.clone(), Arc::clone(&opened), drop);
-            requests.spawn_on(overview, runtime.handle());
-            requests.spawn_on(trace, runtime.handle());
-            requests.spawn_on(
-                reload_object_when_changed(client.clone(), object.clone(), has_changed),
-                runtime.handle(),
-            );
+            let tab = Tab { client: client.clone(), namespace: student.clone() };
+            requests.spawn_on(tab.run(Arc::clone(&opened)), runtime.handle());
         }
     }
     // Report failed requests, because a failed request would make the measured load too low.
@@ -102,7 +88,7 @@ fn main() -> anyhow::Result<()> {
         Some(joined) => joined?,
         None => Ok(()),
     };
-    let streams = 2 * args.tabs * args.students;
+    let streams = STREAMS_PER_TAB * args.tabs * args.students;
     eventually("all dashboard streams are open", TIMEOUT, || {
         let checked = check_requests();
         let open = opened.load(Ordering::Relaxed);
@@ -244,42 +230,80 @@ fn is_rolled_out(deployment: &Value) -> bool {
         && counts.iter().all(|count| status[*count] == REPLICAS)
 }
 
-/// Reads a stream of JSON lines from `path`, and passes each line to `on_line`. If the master
-/// closes the stream, the stream is opened again. `opened` is incremented whenever a stream
-/// delivers its first line.
-async fn follow_json_stream(
+/// One simulated browser tab.
+struct Tab {
     client: kube::Client,
-    path: String,
-    opened: Arc<AtomicUsize>,
-    on_line: impl Fn(Value),
-) -> anyhow::Result<()> {
-    loop {
-        let stream = client.request_stream(http::Request::get(&path).body(Vec::new())?).await;
-        let mut lines = std::pin::pin!(stream.with_context(|| path.clone())?.lines());
-        let first = lines
-            .try_next()
-            .await?
-            .with_context(|| format!("the stream {path} ended before its first line"))?;
-        on_line(serde_json::from_str(&first)?);
-        opened.fetch_add(1, Ordering::Relaxed);
-        while let Some(line) = lines.try_next().await? {
-            on_line(serde_json::from_str(&line)?);
-        }
-    }
+    namespace: String,
 }
 
-/// Reloads the object at `path` periodically if `has_changed` is set, as the dashboard does for an
-/// open panel.
-async fn reload_object_when_changed(
-    client: kube::Client,
-    path: String,
-    has_changed: Arc<AtomicBool>,
-) -> anyhow::Result<()> {
-    loop {
-        if has_changed.swap(false, Ordering::Relaxed) {
-            let response = client.request_text(http::Request::get(&path).body(Vec::new())?).await;
-            response.with_context(|| path.clone())?;
+type Socket = WebSocketStream<TokioIo<Upgraded>>;
+
+/// A text message from the master's socket. The data of the streams arrives in binary messages.
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "camelCase")]
+enum Notice {
+    Heartbeat {},
+    Opened { id: usize, code: u16 },
+    Ended { id: usize },
+}
+
+impl Tab {
+    /// Reads the tab's streams, and opens a stream again if the master ends it. `opened` is
+    /// incremented whenever the master accepts a stream.
+    async fn run(self, opened: Arc<AtomicUsize>) -> anyhow::Result<()> {
+        let mut socket = self.connect().await?;
+        for id in 0..STREAMS_PER_TAB {
+            self.open_stream(&mut socket, id).await?;
         }
-        tokio::time::sleep(REFRESH_INTERVAL).await;
+        while let Some(message) = socket.try_next().await? {
+            let Message::Text(text) = message else { continue };
+            match serde_json::from_str::<Notice>(text.as_str())? {
+                Notice::Heartbeat {} => {}
+                Notice::Opened { id, code } => {
+                    ensure!(code == 200, "stream {id} of {} has the status {code}", self.namespace);
+                    opened.fetch_add(1, Ordering::Relaxed);
+                }
+                // An ID may be used only once.
+                Notice::Ended { id } => self.open_stream(&mut socket, id + STREAMS_PER_TAB).await?,
+            }
+        }
+        anyhow::bail!("the master has closed a socket of {}", self.namespace)
+    }
+
+    async fn connect(&self) -> anyhow::Result<Socket> {
+        let request = Request::get("/skiff/streams")
+            .header(header::CONNECTION, "Upgrade")
+            .header(header::UPGRADE, "websocket")
+            .header(header::SEC_WEBSOCKET_VERSION, "13")
+            .header(header::SEC_WEBSOCKET_KEY, generate_key())
+            .header(header::SEC_WEBSOCKET_PROTOCOL, "v1.streams.skiff")
+            .body(Vec::<u8>::new().into())?;
+        let response = self.client.send(request).await?;
+        let status = response.status();
+        ensure!(status == StatusCode::SWITCHING_PROTOCOLS, "the master refuses a socket: {status}");
+        let upgraded = hyper::upgrade::on(response).await?;
+        Ok(WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Client, None).await)
+    }
+
+    /// Opens one of the tab's streams. The remainder of `id` says which.
+    async fn open_stream(&self, socket: &mut Socket, id: usize) -> anyhow::Result<()> {
+        let namespace = &self.namespace;
+        let path = match id % STREAMS_PER_TAB {
+            0 => format!("/skiff/picture?namespace={namespace}"),
+            1 => format!("/skiff/trace?kind=Deployment&namespace={namespace}&name=web&watch=true"),
+            _ => self.list_deployment().await?,
+        };
+        let command = json!({"type": "open", "id": id, "path": path, "accept": "application/json"});
+        Ok(socket.send(Message::text(command.to_string())).await?)
+    }
+
+    /// Lists the open Deployment, as the dashboard does. Returns the path that watches it.
+    async fn list_deployment(&self) -> anyhow::Result<String> {
+        let collection = format!("/apis/apps/v1/namespaces/{}/deployments", self.namespace);
+        let path = format!("{collection}?fieldSelector=metadata.name%3Dweb");
+        let list: Value = self.client.request(Request::get(&path).body(Vec::new())?).await?;
+        let version = list.pointer("/metadata/resourceVersion").and_then(Value::as_str);
+        let version = version.context("the list of Deployments has no resourceVersion")?;
+        Ok(format!("{path}&watch=true&resourceVersion={version}"))
     }
 }
