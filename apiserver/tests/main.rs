@@ -21,6 +21,7 @@ mod lagging;
 mod limits;
 mod policies;
 mod protocol;
+mod raft;
 mod reads;
 mod resource_metrics;
 mod restart;

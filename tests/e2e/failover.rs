@@ -3,9 +3,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use skiff_tests::{Background, Footprint, Lab, eventually, kubectl_in, run, skiff, skiffctl, step};
+use serde_json::Value;
+use skiff_tests::{
+    Background, Footprint, Lab, eventually, kubectl_in, run, scaled, skiff, skiffctl, step,
+};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -129,10 +132,74 @@ fn failover_loses_no_acknowledged_write() {
     }
 }
 
-fn raft_members(lab: &Lab) -> Result<Vec<serde_json::Value>, String> {
+/// Reads the stream `/skiff/raft` until a line is `wanted`, and returns that line.
+#[track_caller]
+fn read_overview(stream: &Background, wanted: impl Fn(&Value) -> bool) -> Value {
+    let deadline = Instant::now() + scaled(FAILOVER_LIMIT);
+    loop {
+        let overview: Value = serde_json::from_str(&stream.read()).unwrap();
+        if wanted(&overview) {
+            return overview;
+        }
+        assert!(Instant::now() < deadline, "{overview}");
+    }
+}
+
+/// Returns the sorted roles of the masters that answer.
+fn roles(overview: &Value) -> Vec<&str> {
+    let masters = overview["masters"].as_array().unwrap();
+    let answering = masters.iter().filter(|master| master["answers"] == true);
+    let mut roles =
+        Vec::from_iter(answering.map(|master| master["raft"]["role"].as_str().unwrap()));
+    roles.sort_unstable();
+    roles
+}
+
+#[test]
+fn a_student_watches_a_failover() {
+    let lab = Lab::up_with(3, 0);
+    let first_leader = eventually("a leader", LIMIT, || leader_name(&lab));
+    let mut others = ["master-1", "master-2", "master-3"].to_vec();
+    others.retain(|name| *name != first_leader);
+    let watch_as_student = || {
+        let kubeconfig = lab.path().join(others[0]).join("admin.kubeconfig");
+        let mut command = skiff(&["lab", "--dir"]);
+        command.arg(lab.path()).args(["exec", others[0], "--", "kubectl", "--kubeconfig"]);
+        command.arg(kubeconfig).args(["--as", "student", "get", "--raw", "/skiff/raft"]);
+        Background::start(command, b'\n')
+    };
+    let stream = watch_as_student();
+    let before = read_overview(&stream, |line| roles(line) == ["Follower", "Follower", "Leader"]);
+
+    step("the lost leader keeps its last values, and another master leads a later term");
+    lab.lab(&["kill", &first_leader]).ok();
+    let after = read_overview(&stream, |line| roles(line) == ["Follower", "Leader"]);
+    let master = |id: &Value| {
+        after["masters"].as_array().unwrap().iter().find(|master| master["id"] == *id).unwrap()
+    };
+    let lost = master(&before["leader"]);
+    let winner = master(&after["leader"]);
+    assert!(lost["name"] == first_leader && lost["raft"]["role"] == "Leader", "{after}");
+    assert!(winner["raft"]["term"].as_u64() > lost["raft"]["term"].as_u64(), "{after}");
+
+    step("the new leader records an Event");
+    let expected = format!(
+        "{} was elected leader for term {}; the previous leader was {first_leader}",
+        winner["name"].as_str().unwrap(),
+        winner["raft"]["term"]
+    );
+    lab.wait("the Event", LIMIT, &["get", "events", "-A"], |events| events.contains(&expected));
+
+    step("the stream goes on without a majority, and a new stream can start");
+    lab.lab(&["kill", others[1]]).ok();
+    read_overview(&stream, |line| line["state"] == "NoMajority");
+    let alone = read_overview(&watch_as_student(), |line| line["state"] == "NoMajority");
+    assert_eq!(roles(&alone), ["Electing"]);
+}
+
+fn raft_members(lab: &Lab) -> Result<Vec<Value>, String> {
     let output = lab.kubectl(&["get", "--raw", "/skiff/v1/members"]).result()?;
-    let group: serde_json::Value =
-        serde_json::from_str(&output).map_err(|error| error.to_string())?;
+    let group: Value = serde_json::from_str(&output).map_err(|error| error.to_string())?;
     Ok(group["members"].as_array().cloned().unwrap_or_default())
 }
 
@@ -147,7 +214,7 @@ fn a_removed_master_can_join_again() {
         let remove = format!("/skiff/v1/members/{id}");
         lab.kubectl(&["delete", "--raw", &remove]).result().map(|_| id)
     });
-    assert_eq!(lab.machines()[2]["pid"], serde_json::Value::Null);
+    assert_eq!(lab.machines()[2]["pid"], Value::Null);
 
     step("with its old data, the master reports its removal and exits");
     let dir = lab.path().join("master-3");

@@ -2,7 +2,8 @@
 //! cluster.
 //!
 //! These paths are not part of the Kubernetes API. RBAC treats them as non-resource URLs. Among the
-//! default roles, `cluster-admin` may use all of them, and `skiff:join-master` may only join.
+//! default roles, `cluster-admin` may use all of them, `skiff:master` may only list the members,
+//! and `skiff:join-master` may only join.
 //!
 //! A new master receives the cluster's keys, which give it full access. It therefore needs a join
 //! token for masters (see [`crate::additions::join::Purpose`]). A join token for nodes is refused.
@@ -10,6 +11,7 @@
 //! | Request | Effect |
 //! |---|---|
 //! | `GET members` | Lists the members, the leader and the progress of each member. |
+//! | `GET members?local` | Does the same, but does not wait to check the quorum. |
 //! | `DELETE members/ID` | Removes a member permanently. |
 //! | `POST members/ID/promote` | Makes a learner a voter. |
 //! | `POST join` | Adds the caller as a learner, which can become a voter after catching up. |
@@ -41,6 +43,9 @@ use crate::stored::object_keys;
 
 /// The URL path for listing and changing the members of the Raft group.
 pub const MEMBERS_PATH: &str = "/skiff/v1/members";
+
+/// With this query, [`MEMBERS_PATH`] responds at once with what the master itself knows.
+pub(super) const LOCAL_STATUS_QUERY: &str = "local";
 
 /// The maximum size of a request body, in bytes.
 const MAX_BODY_BYTES: usize = 16 << 10;
@@ -205,6 +210,7 @@ const SHARED_KEYS: [&str; 4] = ["ca.crt", "ca.key", "sa.key", "sealing.key"];
 pub(crate) async fn handle_request(
     method: &Method,
     path: &str,
+    query: &str,
     body: Body,
     store: &Store,
     config: &Config,
@@ -222,6 +228,9 @@ pub(crate) async fn handle_request(
     };
     let response = async {
         match (method, &segments[..]) {
+            (&Method::GET, []) if query == LOCAL_STATUS_QUERY => {
+                return ok_json_response(&read_local_status(store));
+            }
             (&Method::GET, []) => return ok_json_response(&read_group_status(store).await),
             (&Method::DELETE, [member]) => remove(store, parse_id(member)?).await?,
             (&Method::POST, [member, "promote"]) => {
@@ -282,9 +291,14 @@ pub(crate) async fn request_promotion_to_voter(store: &Store) -> Result<(), Stor
 async fn read_group_status(store: &Store) -> GroupStatus {
     let has_leader = store.leadership().borrow().leader.is_some();
     let has_quorum = Some(has_leader && can_read_from_store(store).await);
+    GroupStatus { has_quorum, ..read_local_status(store) }
+}
+
+/// Returns the state of the group without asking another master.
+pub(super) fn read_local_status(store: &Store) -> GroupStatus {
     let last_index = Some(store.stats().last_index);
     let last_term = Some(store.last_term());
-    GroupStatus { group: describe_raft_group(store), last_index, last_term, has_quorum }
+    GroupStatus { group: describe_raft_group(store), last_index, last_term, has_quorum: None }
 }
 
 /// Changes the members of the Raft group. Retries the change while the group is busy.
@@ -464,7 +478,7 @@ mod tests {
         path: &str,
         body: &str,
     ) -> u16 {
-        match handle_request(&method, path, Body::from(body.to_owned()), store, config).await {
+        match handle_request(&method, path, "", Body::from(body.to_owned()), store, config).await {
             None => 0,
             Some(Ok(response)) => response.status().as_u16(),
             Some(Err(error)) => error.into_response().status().as_u16(),

@@ -9,6 +9,7 @@ pub mod members;
 pub(crate) mod mesh_certificates;
 pub mod node_exposure;
 pub(crate) mod observability;
+pub(crate) mod raft;
 pub mod recovery;
 mod restored;
 pub(crate) mod revocations;

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use super::StartError;
 use crate::additions::master_reports::MasterReports;
 use crate::additions::observability::TraceAndDashboardService;
+use crate::additions::raft::RaftObserver;
 use crate::additions::scheduled_backups::VolumeOffers;
 use crate::additions::scheduling::SchedulingExplainer;
 use crate::admission::Chain;
@@ -100,6 +101,7 @@ pub(super) fn build_service(
     );
     let additions = Additions {
         reports: MasterReports::new(store.clone(), Arc::clone(pki), advertise),
+        raft: RaftObserver::new(store.clone(), Arc::clone(pki)),
         volume_offers: VolumeOffers::new(store.clone(), Arc::clone(pki)),
         observability: Arc::new(observability),
         scheduling,

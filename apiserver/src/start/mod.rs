@@ -189,6 +189,7 @@ async fn start_cluster_or_standalone_server(
     api.start_following_revocations();
     api.start_following_recovery_key();
     api.start_leader_tasks();
+    api.start_reporting_on_raft();
     let service = api.service.clone();
     let pki = Arc::clone(&api.pki);
     api.tasks.spawn(server::run(listener, tls, service, pki, timeouts, shutdown).boxed());

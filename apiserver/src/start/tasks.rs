@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::ApiServer;
 use crate::additions::key_rotation::master::KeyRotationParticipant;
+use crate::additions::raft::leader_event;
 use crate::additions::{observability, recovery, revocations};
 use crate::authz::aggregation as role_aggregation;
 use crate::config::ServerMode;
@@ -129,6 +130,19 @@ impl ApiServer {
                 signer::run_signer(Arc::clone(&pki), ips, client)
             });
         }
+    }
+
+    /// Starts the tasks that serve the stream `/skiff/raft` and record the elections.
+    pub(super) fn start_reporting_on_raft(&self) {
+        let state = Arc::clone(&self.service.0);
+        // A webhook may have been lost together with the previous leader's machine.
+        let client = self.unreviewed_client(UserInfo::loopback());
+        self.spawn(async move {
+            let store = &state.registry.store;
+            let observe = || state.additions.raft.run();
+            let record = || leader_event::record_won_elections(store, client.clone());
+            tokio::join!(keep_running("Raft stream", observe), keep_running("elections", record));
+        });
     }
 
     /// Starts the tasks that take part in rotations of the encryption key and renew the

@@ -49,24 +49,26 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
         role("system:public-info-viewer", vec![path_rule("get", health)]),
         // The following role lets all authenticated users request the URLs of the dashboard and of
         // traces. This is safe, because the handlers check the user's permissions for each kind of
-        // object that they read.
+        // object that they read. `/skiff/raft` shows only the masters' names and Raft's numbers.
         role(
             "skiff:dashboard",
             vec![path_rule(
                 "get",
                 "/ui /ui/* /skiff/trace /skiff/picture /skiff/socket /skiff/mesh/stats \
-                 /skiff/mesh/tap /skiff/slow /skiff/streams",
+                 /skiff/mesh/tap /skiff/raft /skiff/slow /skiff/streams",
             )],
         ),
         role("skiff:mesh-tap", vec![rule("get", "core", "pods/tap")]),
         role("skiff:join-master", vec![path_rule("post", crate::masters::JOIN_PATH)]),
         // This role lets a master ask the leading master for the scheduler's explanation for a pod.
-        // It also lets masters exchange their reports and their copies of the volumes.
+        // It also lets masters exchange their reports, their state in Raft and their copies of the
+        // volumes.
         role(
             "skiff:master",
             vec![
                 rule("get", "core", "pods/scheduling"),
                 path_rule("get", crate::masters::OWN_REPORT_PATH),
+                path_rule("get", "/skiff/v1/members"),
                 path_rule("get", "/skiff/v1/backup/volumes"),
             ],
         ),

@@ -32,6 +32,8 @@ fn anonymous_clients_read_only_health_and_version() {
         ("/readyz", true, true),
         ("/version", true, true),
         ("/metrics", false, false),
+        ("/skiff/raft", false, true),
+        ("/skiff/v1/members", false, false),
         ("/apis", false, true),
         ("/openapi/v3", false, true),
         ("/api/v1/namespaces", false, false),

@@ -19,7 +19,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use super::{ServerState, is_stream_request, streams};
 use crate::additions::scheduled_backups::OFFER_PATH;
 use crate::additions::scheduling::SchedulingExplainer;
-use crate::additions::{backup, key_rotation, master_reports, members, mesh_certificates};
+use crate::additions::{backup, key_rotation, master_reports, members, mesh_certificates, raft};
 use crate::admission::Recorder;
 use crate::authz::gateway;
 use crate::error::ApiError;
@@ -276,16 +276,16 @@ impl ServerState {
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         let path = info.path.trim_end_matches('/');
+        let query = parts.uri.query().unwrap_or_default();
         let store = &self.registry.store;
 
         // Only two groups of non-resource paths accept methods other than GET and HEAD. These are
         // the paths that manage the masters, and the path for key rotation. Handle these first.
         if let Some(response) =
-            members::handle_request(&parts.method, path, body, store, &self.config).await
+            members::handle_request(&parts.method, path, query, body, store, &self.config).await
         {
             return response;
         }
-        let query = parts.uri.query().unwrap_or_default();
         if path == key_rotation::PATH {
             return key_rotation::handle_request(&parts.method, query, store).await;
         }
@@ -304,6 +304,7 @@ impl ServerState {
             streams::PATH => return self.accept_stream_socket(user, parts),
             backup::PATH => return backup::stream_backup(&self.registry.store).await,
             OFFER_PATH => return self.additions.volume_offers.handle_request(user, query).await,
+            raft::PATH => return self.additions.raft.handle_request(&self.registry, user, query),
             master_reports::PATH => {
                 return ok_json_response(
                     &self.additions.reports.collect_reports_from_all_masters().await,

@@ -42,6 +42,7 @@ use tracing::Instrument as _;
 
 use crate::additions::master_reports::MasterReports;
 use crate::additions::observability::TraceAndDashboardService;
+use crate::additions::raft::RaftObserver;
 use crate::additions::scheduled_backups::VolumeOffers;
 use crate::additions::scheduling::SchedulingExplainer;
 use crate::additions::slow_motion::ComponentPauser;
@@ -112,6 +113,8 @@ pub(crate) struct ServerState {
 pub(crate) struct Additions {
     /// Serves each master's report about its disk and its backups.
     pub(crate) reports: MasterReports,
+    /// Serves the stream with the role, term and log position of each master.
+    pub(crate) raft: RaftObserver,
     /// Serves the volumes of this master's latest scheduled backup to the other masters.
     pub(crate) volume_offers: VolumeOffers,
     /// Serves Skiff's own paths for diagnosis, such as `/skiff/trace`.
