@@ -4,7 +4,7 @@
 //! cost of a decision depends on the number of the user's bindings, not on the number of bindings
 //! in the cluster.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -230,6 +230,19 @@ impl Policy {
             true
         });
         all
+    }
+
+    /// Returns the namespaces that have a RoleBinding for the user or for one of the user's groups.
+    pub fn namespaces_with_bindings(&self, user: &UserInfo) -> BTreeSet<String> {
+        let names_user = |subject: &RoleBindingSubject| match subject {
+            RoleBindingSubject::User(name) => *name == user.name,
+            RoleBindingSubject::Group(name) => user.in_group(name),
+        };
+        self.bindings_by_subject
+            .keys()
+            .filter(|(namespace, subject)| !namespace.is_empty() && names_user(subject))
+            .map(|(namespace, _)| namespace.clone())
+            .collect()
     }
 
     /// Returns the rules of the role that a binding in `namespace` refers to, or `None` if the role

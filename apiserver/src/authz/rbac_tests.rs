@@ -98,6 +98,25 @@ fn bindings_grant_only_in_their_namespace() {
 }
 
 #[test]
+fn a_user_learns_only_the_namespaces_of_the_own_role_bindings() {
+    let mut policy = example_policy();
+    let binding = json!({
+        "roleRef": { "kind": "ClusterRole", "name": "reader" },
+        "subjects": [{ "kind": "Group", "name": "class" }],
+    });
+    policy.apply("rolebindings", "c", "read", Some(&binding));
+    let cases = [
+        (UserInfo::new("jane", ["dev"]), vec![]),
+        (UserInfo::new("system:serviceaccount:ci:bot", []), vec!["a"]),
+        (UserInfo::new("joe", ["class"]), vec!["b", "c"]),
+    ];
+    for (user, expected) in cases {
+        let namespaces = Vec::from_iter(policy.namespaces_with_bindings(&user));
+        assert_eq!(namespaces, expected, "{}", user.name);
+    }
+}
+
+#[test]
 fn removing_a_binding_or_a_role_takes_effect() {
     let dev = UserInfo::new("jane", ["dev"]);
     let access = resource_access(&dev, "get", "pods", "a");

@@ -10,6 +10,12 @@ use crate::error::ApiError;
 use crate::request::info::required_field_value;
 use crate::request::user::{MASTERS, UserInfo};
 
+/// No namespace can have this name, so a review of it lists only the rules that apply everywhere.
+const WHOLE_CLUSTER: &str = "*";
+/// A review of [`WHOLE_CLUSTER`] gets this annotation. It lists the namespaces in which the user
+/// has further rules, separated by commas. So the dashboard need not review every namespace.
+const NAMESPACES_ANNOTATION: &str = "skiff.dev/namespaces";
+
 impl Authorizer {
     /// Handles a SelfSubjectAccessReview, which checks whether the requesting user is allowed an
     /// access.
@@ -91,6 +97,11 @@ impl Authorizer {
             return Err(ApiError::bad_request("no namespace on request"));
         };
         let mut rules = self.policy_cache().policy(|policy| policy.rules_for(user, namespace));
+        if namespace == WHOLE_CLUSTER {
+            let bound = self.policy_cache().policy(|policy| policy.namespaces_with_bindings(user));
+            let names = Vec::from_iter(bound).join(",");
+            review.put(&["metadata", "annotations", NAMESPACES_ANNOTATION], names);
+        }
         if user.in_group(MASTERS) {
             rules.extend(allow_all_rules());
         }
