@@ -60,6 +60,8 @@ fn a_deployment_comes_up_one_action_at_a_time() {
         "plan_pods"
     );
     let binding = step_until_action(&lab, "scheduler binds Pod default/web-");
+    assert_eq!(replicaset_step["object"]["kind"], "ReplicaSet");
+    assert_eq!(binding["object"]["kind"], "Pod");
     assert_json_contains(&binding["diff"], "+   nodeName: node-1");
     assert_json_contains(&binding["saw"], "Node node-1: fits");
 

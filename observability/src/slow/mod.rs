@@ -10,6 +10,7 @@ pub mod seen;
 pub mod sources;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 /// The URL path that reports which components of a lab cluster are paused (see [`Mode`]). The API
 /// server serves it. The paths for pausing the cluster and running it step by step begin with this
@@ -64,6 +65,10 @@ pub struct Step {
     /// The description of the action, such as `creates Pod default/web-…`. Together, `actor` and
     /// `action` form a sentence.
     pub action: String,
+    /// The object that the action changes. A new object is named only after it has been created,
+    /// because the API server may generate its name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub object: Option<ObjectName>,
     /// Lines of text that describe the objects that the acting controller, scheduler or agent saw.
     /// It based its decision on these objects.
     pub saw: Vec<String>,
@@ -84,6 +89,29 @@ pub struct Step {
     pub error: Option<String>,
 }
 
+/// Identifies the object of a [`Step`], so that the dashboard can point to the object.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ObjectName {
+    /// The object's kind, such as `ReplicaSet`.
+    pub kind: String,
+    /// The object's namespace. It is empty for a cluster-scoped object, such as a Node.
+    pub namespace: String,
+    /// The object's name.
+    pub name: String,
+}
+
+impl ObjectName {
+    /// Returns `None` if the JSON value has no kind or no name.
+    pub fn of(object: &Value) -> Option<Self> {
+        let text_at = |pointer: &str| object.pointer(pointer)?.as_str().map(str::to_owned);
+        Some(Self {
+            kind: text_at("/kind")?,
+            namespace: text_at("/metadata/namespace").unwrap_or_default(),
+            name: text_at("/metadata/name")?,
+        })
+    }
+}
+
 /// The progress of a paused lab cluster that the user runs one action at a time. It has the recent
 /// actions and the next actions.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -101,4 +129,26 @@ pub struct Progress {
     pub next: Vec<Step>,
     /// The total number of actions that the paused components are waiting to take.
     pub waiting: usize,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_an_object_with_a_name_is_identified() {
+        let pod = json!({"kind": "Pod", "metadata": {"namespace": "shop", "name": "web"}});
+        let node = json!({"kind": "Node", "metadata": {"name": "node-1"}});
+        let unnamed = json!({"kind": "Pod", "metadata": {"generateName": "web-"}});
+        let cases = [
+            (pod, json!({"kind": "Pod", "namespace": "shop", "name": "web"})),
+            (node, json!({"kind": "Node", "namespace": "", "name": "node-1"})),
+            (unnamed, Value::Null),
+        ];
+        for (object, expected) in cases {
+            assert_eq!(json!(ObjectName::of(&object)), expected, "{object}");
+        }
+    }
 }

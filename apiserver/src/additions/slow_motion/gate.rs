@@ -11,7 +11,7 @@ use http::request::Parts;
 use http::{Response, StatusCode, header};
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, text};
-use skiff_observability::slow::{AGENTS, CONTROLLERS, SCHEDULER, diff, seen};
+use skiff_observability::slow::{AGENTS, CONTROLLERS, ObjectName, SCHEDULER, diff, seen};
 
 use super::ComponentPauser;
 use super::queue::Outcome;
@@ -136,6 +136,7 @@ impl ComponentPauser {
             created.put(&["metadata", "name"], result["metadata"]["name"].clone());
             created.put(&["kind"], result["kind"].clone());
             outcome.action = Some(format!("creates {}", seen::name(&result)));
+            outcome.created = ObjectName::of(&result);
             outcome.diff = diff::between(&Value::Null, &created);
         } else {
             let mut events = history.try_next().unwrap_or_default();

@@ -7,11 +7,13 @@
 //! The API writes of a paused part wait in the module `gate`. Agents also request permission before
 //! they change a container. All actions wait in one `queue` on the leading master. The module
 //! `operations` serves the requests for that queue. The queue exists only in memory, so every
-//! component submits its action again after the leader changes.
+//! component submits its action again after the leader changes. The module `follow` waits for the
+//! changes that the dashboard shows.
 //!
 //! To a component, slow motion looks like a slow API server. Reads, Leases, Events and the status
 //! reports of Nodes are not delayed, so that no node is considered lost.
 
+mod follow;
 mod gate;
 mod operations;
 mod queue;

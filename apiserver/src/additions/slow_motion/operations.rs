@@ -21,7 +21,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use skiff_observability::slow::{AGENTS, PATH, Progress, Step, seen, sources};
+use skiff_observability::slow::{AGENTS, ObjectName, PATH, Progress, Step, seen, sources};
 
 use super::ComponentPauser;
 use super::queue::ActionTicket;
@@ -72,6 +72,7 @@ impl ComponentPauser {
                 ApiError::bad_request("only the agent of a node may use the operation act")
             })?,
             action,
+            object: pod.as_ref().and_then(ObjectName::of),
             saw: pod.iter().map(seen::summary).chain(saw).collect(),
             ..sources::decided_by("agent", &work)
         };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skiff_observability::slow::{Progress, Step};
+use skiff_observability::slow::{ObjectName, Progress, Step};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::timeout;
 
@@ -42,6 +42,8 @@ pub(super) struct Outcome {
     /// A new text that describes what the component did. It replaces the text from before the
     /// action ran. That old text lacks the generated name of a new object.
     pub(super) action: Option<String>,
+    /// The object that the action has created, if any.
+    pub(super) created: Option<ObjectName>,
     /// Further lines that show the user the information behind the component's decision. They are
     /// appended to `Step::saw`.
     pub(super) saw: Vec<String>,
@@ -96,7 +98,7 @@ impl PausedActionQueue {
     }
 
     pub(super) fn record_outcome(&self, outcome: Outcome) {
-        let Outcome { ticket, void, action, saw, diff, error } = outcome;
+        let Outcome { ticket, void, action, created, saw, diff, error } = outcome;
         self.modify_state(|state| {
             if void {
                 state.taken.retain(|(step_ticket, _)| *step_ticket != ticket);
@@ -105,6 +107,9 @@ impl PausedActionQueue {
             {
                 if let Some(action) = action {
                     step.action = action;
+                }
+                if created.is_some() {
+                    step.object = created;
                 }
                 step.saw.extend(saw);
                 step.diff = diff;
@@ -207,5 +212,20 @@ mod tests {
         };
         let withdrawn = async { timeout(ARRIVAL_TIMEOUT, turn("withdrawn")).await.unwrap_err() };
         futures::join!(withdrawn, act("void", true), act("real", false), turn("silent"), steps);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_finished_step_names_the_object_that_it_has_changed_or_created() {
+        let pod = ObjectName { kind: "Pod".into(), namespace: "shop".into(), name: "web".into() };
+        for (object, created) in [(Some(pod.clone()), None), (None, Some(pod.clone()))] {
+            let queue = PausedActionQueue::default();
+            let act = async {
+                let step = Step { object, ..Step::default() };
+                let ticket = queue.enqueue_and_wait_for_permission(step).await;
+                queue.record_outcome(Outcome { ticket, created, ..Outcome::default() });
+            };
+            let ((), step) = futures::join!(act, queue.release_next_step());
+            assert_eq!(step.unwrap().object.as_ref(), Some(&pod));
+        }
     }
 }

@@ -4,7 +4,7 @@
 
 use serde_json::Value;
 use skiff_api::untyped::{items, text};
-use skiff_observability::slow::{AGENTS, SCHEDULER, Step, seen, sources};
+use skiff_observability::slow::{AGENTS, ObjectName, SCHEDULER, Step, seen, sources};
 use skiff_store::KeyRange;
 
 use super::CurrentPass;
@@ -82,6 +82,7 @@ impl<'a> DelayedWrite<'a> {
             part,
             actor,
             action,
+            object: target.as_ref().and_then(ObjectName::of),
             saw,
             ..sources::decided_by(name, &self.verb_and_resource_text())
         }

@@ -7,6 +7,7 @@
 //! - Requests to the paths below `/skiff/slow`, which pause, resume and step the components.
 //! - Writes of a paused component, which must wait until the student lets them continue.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -16,7 +17,8 @@ use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{Method, Response, StatusCode, Uri, header};
 use serde_json::{Value, json};
-use skiff_observability::slow::{Mode, PATH};
+use skiff_api::untyped::truthy;
+use skiff_observability::slow::{Mode, PATH, Progress};
 
 use super::{ApiService, ServerState};
 use crate::admission::Recorder;
@@ -25,7 +27,7 @@ use crate::error::ApiError;
 use crate::monitoring::audit::AuditContext;
 use crate::pki::PEER_USER;
 use crate::registry::read_body;
-use crate::request::info::RequestInfo;
+use crate::request::info::{RequestInfo, param};
 use crate::request::response::json_response;
 use crate::request::user::UserInfo;
 
@@ -67,7 +69,7 @@ impl ServerState {
                 let body = read_body(body).await?;
                 self.serve_write_of_paused_component(info, user, parts, &body, recorder).await
             } else {
-                self.serve_component_pause_api(info, user, body).await
+                self.serve_component_pause_api(info, user, parts, body).await
             }
         })
     }
@@ -91,8 +93,11 @@ impl ServerState {
         self: &Arc<Self>,
         info: &RequestInfo,
         user: &UserInfo,
+        parts: &Parts,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
+        let query = parts.uri.query().unwrap_or_default();
+        let is_watch = param(query, "watch").is_some_and(|value| truthy(&value));
         let operation = info.path.trim_start_matches(PATH).trim_start_matches('/');
         let result = match (self.additions.slow_motion.get(), info.verb, operation) {
             // Components can only be paused in a simulated cluster (a lab). In any other cluster, a
@@ -100,14 +105,18 @@ impl ServerState {
             (None, "get", "") => json!(Mode::default()),
             (None, ..) => return Err(ApiError::no_such_resource()),
 
+            (Some(_), "get", "") if is_watch => {
+                let steerable = self.may_steer_slow_motion(user).await;
+                return Ok(self.stream_slow_motion(user.clone(), steerable));
+            }
+
             // Report which components are paused, and whether this user may let a paused component
             // perform its next action.
             (Some(slow_motion), "get", "") => {
-                let step = RequestInfo::parse(&Method::POST, &Uri::from_static("/skiff/slow/step"));
-                let may_step = self.authorizer.require(&Attributes::new(user, &step)).await.is_ok();
+                let steerable = self.may_steer_slow_motion(user).await;
                 // Respond with the fields of the struct `Mode`, and with the additional field
                 // `lab`. The dashboard uses `lab` to show that this is a simulated cluster.
-                json!({"paused": slow_motion.paused_parts(), "steerable": may_step, "lab": true})
+                json!({"paused": slow_motion.paused_parts(), "steerable": steerable, "lab": true})
             }
 
             // Pause or resume the components that the body lists.
@@ -137,6 +146,41 @@ impl ServerState {
             _ => return Err(ApiError::method_not_allowed()),
         };
         Ok(json_response(StatusCode::OK, result.to_string().into()))
+    }
+
+    /// Returns whether the user may take steps, and may read what the steps did.
+    async fn may_steer_slow_motion(&self, user: &UserInfo) -> bool {
+        for path in ["/skiff/slow/step", "/skiff/slow/progress"] {
+            let request = RequestInfo::parse(&Method::POST, &Uri::from_static(path));
+            if self.authorizer.require(&Attributes::new(user, &request)).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Serves `GET /skiff/slow?watch=true`. The response has a line of JSON with the fields
+    /// `steerable` and `progress` at once, and another line after each change. Unless the user may
+    /// steer, `progress` has only the paused parts.
+    fn stream_slow_motion(self: &Arc<Self>, user: UserInfo, steerable: bool) -> Response<Body> {
+        let start: (Arc<Self>, UserInfo, Option<Progress>) = (Arc::clone(self), user, None);
+        let lines = futures::stream::unfold(start, move |(state, user, known)| async move {
+            let slow_motion = state.additions.slow_motion.get()?;
+            let progress = if steerable {
+                slow_motion.next_progress(known.as_ref()).await?
+            } else {
+                slow_motion.next_paused_parts(known.as_ref()).await?
+            };
+            // The user's permissions may have changed during the wait. The stream then ends, and
+            // the client opens a new stream.
+            if state.may_steer_slow_motion(&user).await != steerable {
+                return None;
+            }
+            let report = json!({"steerable": steerable, "progress": progress});
+            let line = Ok::<_, Infallible>(format!("{report}\n"));
+            Some((line, (state, user, Some(progress))))
+        });
+        json_response(StatusCode::OK, Body::from_stream(lines))
     }
 
     /// Serves a write from a component that the user has paused in the teaching mode "slow motion".
