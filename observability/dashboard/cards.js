@@ -3,12 +3,9 @@
 import { ROUTES, count, h, isTrouble, rank } from "./dom.js";
 
 /**
- * An item of observability/src/picture.rs, and a card as picture.js joins it.
- * @typedef {{
- *   id: string, kind: string, namespace: string, name: string, state: string, text: string, cause?: string,
- *   node?: string, images?: string[], revision?: string, created?: number, isOld?: boolean,
- * }} Item
- * @typedef {Item & {pods: Item[], targets: string[], isEcho?: boolean}} Card
+ * An item of the picture, and a card as groups.js joins it.
+ * @typedef {import("./items.js").Item & {isOld?: boolean}} Item
+ * @typedef {Item & {pods: Item[], targets: string[], column?: number, cause?: string, isEcho?: boolean}} Card
  */
 
 const MAX_PODS = 120;

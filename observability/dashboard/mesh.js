@@ -2,7 +2,9 @@
 
 import { follow, json } from "./api.js";
 import { alertLine, compare, count, h, show } from "./dom.js";
+import { containsText, describeMatches, searchText } from "./filter.js";
 import { DOWN, layOut } from "./layers.js";
+import { may } from "./rights.js";
 
 /**
  * The types of observability/src/mesh/summary.rs.
@@ -54,8 +56,9 @@ export function showMesh(parent, { namespace, filter, signal }) {
 
   const render = () => {
     if (!summary) return;
-    const word = filter.value.toLowerCase();
-    const all = joinUnsent(summary).filter((edge) => endsOf(edge).join(" ").toLowerCase().includes(word));
+    const wanted = searchText(filter);
+    const unfiltered = joinUnsent(summary);
+    const all = unfiltered.filter((edge) => containsText(endsOf(edge), wanted));
     const matching = all.filter((edge) => withIdle.checked || !edge.idle);
     const idleCount = all.filter((edge) => edge.idle).length;
     idle.hidden = !idleCount;
@@ -79,6 +82,8 @@ export function showMesh(parent, { namespace, filter, signal }) {
     warnings.textContent = summary.warnings.join("; ");
     const more = matching.length - edges.length;
     if (more) note.textContent = `${count(more, "more edge")}; use the filter to find them.`;
+    else if (all.length < unfiltered.length)
+      note.textContent = `${describeMatches(all.length, unfiltered.length, "edge")}.`;
     else note.textContent = edges.length ? "" : (summary.absence ?? "No traffic in the last 30 seconds.");
   };
   filter.addEventListener("input", render, { signal });
@@ -88,7 +93,10 @@ export function showMesh(parent, { namespace, filter, signal }) {
       summary = await json(`/skiff/mesh/stats?${new URLSearchParams({ namespace })}`, { signal });
     } catch (error) {
       if (!(error instanceof Error && "code" in error && error.code === 404)) throw error;
-      summary = { edges: [], workloads: [], warnings: [], absence: `No traffic: ${error.message}` };
+      // The server advises `skiffctl mesh enable`, which changes a label of the Namespace.
+      const mayEnable = await may("patch", "namespaces", namespace, namespace);
+      const reason = mayEnable ? error.message : "the mesh is not running. Only an administrator can start it.";
+      summary = { edges: [], workloads: [], warnings: [], absence: `No traffic: ${reason}` };
     }
     render();
   });

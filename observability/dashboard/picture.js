@@ -1,278 +1,157 @@
 // The overview: routes, Services and workloads with the paths between them, and nodes.
 
-import { follow, lines } from "./api.js";
-import { drawCard, drawLegend, limit, markOldPods } from "./cards.js";
-import {
-  ROUTES,
-  STATES,
-  alertLine,
-  byId,
-  compare,
-  count,
-  eachFrame,
-  go,
-  h,
-  isTrouble,
-  rank,
-  route,
-  show,
-} from "./dom.js";
-import { TRACEABLE } from "./trace.js";
-
-const COLUMNS = { ...Object.fromEntries(ROUTES.map((kind) => [kind, 0])), Service: 1 };
-const WORKLOADS = 2;
-/** Keeps a large cluster fast. Trouble comes first, and the filter finds the rest. */
-const MAX_CARDS = 100;
-/** A stream sends packet counts every few seconds. After this much silence, it may have lost its master. */
-const SILENCE_MILLIS = 10_000;
-
-const byName = (a, b) => compare(a.id, b.id);
-const worst = (items) => STATES[items.reduce((most, item) => Math.max(most, rank(item)), 0)];
-const worstFirst = (items) => items.toSorted((a, b) => rank(b) - rank(a));
-
-/** The items of the overview while its stream is open. */
-let live;
-let lastLineAt = 0;
+import { drawCard, drawLegend, limit } from "./cards.js";
+import { alertLine, byId, eachFrame, go, h, isTrouble, rank, route, show } from "./dom.js";
+import { containsText, describeMatches, searchText } from "./filter.js";
+import { COLUMN, alone, categorize, join, worst } from "./groups.js";
+import { followPicture } from "./items.js";
+import { drawPaths } from "./paths.js";
+import { may } from "./rights.js";
+import { Spotlight } from "./spotlight.js";
 
 /**
- * A value that is another one after each write of an object; nothing if no open overview has it.
- * @type {(id: string) => unknown}
+ * @typedef {import("./items.js").Item} Item
+ * @typedef {import("./cards.js").Card} Card
+ * @typedef {import("./groups.js").Group} Group
  */
-export const versionOf = (id) => (Date.now() - lastLineAt < SILENCE_MILLIS ? live?.get(id) : undefined);
 
-export function showPicture(parent, { namespace, filter, signal }) {
-  const [error, totals, paths, nodes] = [alertLine(), h("div.totals"), h("div.paths"), h("div.nodes.cards")];
-  const [pathsNote, nodesNote] = [h("p.note"), h("p.note")];
-  const machines = h("section", {}, h("h2.label", {}, "Nodes"), nodes, nodesNote);
-  parent.append(
-    h("div.heading", {}, h("h1", {}, "Overview"), drawLegend()),
-    error,
-    totals,
-    paths,
-    pathsNote,
-    machines,
-  );
-  const [showTrouble, showWarnings, showOthers] = ["trouble", "warnings", "others"].map((name) =>
-    addSection(paths, name, !namespace),
-  );
-  const [items, verdicts] = [new Map(), new Map()];
-  let traffic = { packets: {}, rates: {} };
+/** Keeps a large cluster fast. Trouble comes first, and the filter finds the rest. */
+const MAX_CARDS = 100;
 
-  const drawEdges = () => connect(paths, traffic);
+/** @param {HTMLElement} parent @param {import("./views.js").Page} page */
+export async function showPicture(parent, { namespace, filter, signal }) {
+  const unreadable = await findUnreadableTotals(namespace);
+  if (signal.aborted) return;
+
+  const error = alertLine();
+  const totals = h("div.totals");
+  const paths = h("div.paths");
+  const pathsNote = h("p.note");
+  const nodes = h("div.nodes.cards");
+  const nodesNote = h("p.note");
+  const machines = h("section", { hidden: true }, h("h2.label", {}, "Nodes"), nodes, nodesNote);
+  const heading = h("div.heading", {}, h("h1", {}, "Overview"), drawLegend());
+  parent.append(heading, error, totals, paths, pathsNote, machines);
+  const showTrouble = addSection(paths, "trouble", !namespace);
+  const showWarnings = addSection(paths, "warnings", !namespace);
+  const showOthers = addSection(paths, "others", !namespace);
+
+  let hasPicture = false;
   const render = eachFrame(() => {
-    const model = join(items, verdicts);
-    const word = filter.value.toLowerCase();
-    const matches = (item) =>
-      [item.id, item.text, item.cause, item.images].join(" ").toLowerCase().includes(word) ||
-      item.pods?.some(matches);
+    if (!hasPicture) return;
+    const model = join(picture);
     const categories = categorize(model);
+    for (const title of unreadable) delete categories[title];
     const only = Object.keys(categories).find((title) => title === route().only);
-    const alone = (card) => ({ state: card.state, cards: [{ pods: [card], ...card, targets: [] }] });
-    const all = only
-      ? categories[only].map(alone)
-      : [...model.nodes.filter(isTrouble).map(alone), ...model.groups];
-    const groups = worstFirst(all.filter((group) => group.cards.some(matches)));
-    const shown = groups.slice(0, MAX_CARDS);
-    const found = only ? [] : model.nodes.filter(matches);
-    show(
-      totals,
-      Object.entries(categories).map(([title, all]) => total(title, all, title === only)),
-      drawTotal,
-    );
-    showTrouble(
-      "Needs attention",
-      shown.filter((group) => group.state === "Failed"),
-    );
-    showWarnings(
-      "Warnings",
-      shown.filter((group) => group.state === "Warning"),
-    );
-    showOthers(
-      only ?? "Services and workloads",
-      shown.filter((group) => !isTrouble(group)),
-    );
-    show(nodes, limit(found, MAX_CARDS), (node) => drawCard(node, false));
-    machines.hidden = !found.length;
-    pathsNote.textContent = note(groups.length);
-    nodesNote.textContent = note(found.length);
+    const sums = Object.entries(categories).map(([title, items]) => sumUp(title, items, title === only));
+    show(totals, sums, drawTotal);
+
+    // The object of a step in slow motion is shown in spite of the filter and the limit.
+    spotlight.locate(picture);
+    const wanted = searchText(filter);
+    /** @param {Card} card */
+    const isPointedTo = (card) => [card, ...card.pods].some(({ id }) => spotlight.ids.includes(id));
+    /** @param {Card} card */
+    const isWanted = (card) => matches(card, wanted) || isPointedTo(card);
+
+    const all = only ? categories[only].map(alone) : [...model.nodes.filter(isTrouble).map(alone), ...model.groups];
+    const groups = all.filter((group) => group.cards.some(isWanted)).sort((a, b) => rank(b) - rank(a));
+    const shown = groups.filter((group, at) => at < MAX_CARDS || group.cards.some(isPointedTo));
+    showTrouble("Needs attention", shown.filter((group) => group.state === "Failed"));
+    showWarnings("Warnings", shown.filter((group) => group.state === "Warning"));
+    showOthers(only ?? "Services and workloads", shown.filter((group) => !isTrouble(group)));
+    pathsNote.textContent = describeHidden(groups.length, all.length, "group");
+
+    const foundNodes = only ? [] : model.nodes.filter(isWanted);
+    show(nodes, limit(foundNodes, MAX_CARDS), (/** @type {Card} */ node) => drawCard(node, false));
+    machines.hidden = !foundNodes.length;
+    nodesNote.textContent = describeHidden(foundNodes.length, model.nodes.length, "node");
+
     highlight(parent);
-    drawEdges();
+    drawTraffic();
+    spotlight.draw();
   });
-  const resized = new ResizeObserver(drawEdges);
+  const drawTraffic = () => drawPaths(paths, picture.traffic);
+  const onChange = () => {
+    hasPicture = true;
+    render();
+  };
+  const spotlight = new Spotlight(parent, signal, render);
+  const picture = followPicture(namespace, { signal, line: error, onChange, onTraffic: drawTraffic });
+
+  const resized = new ResizeObserver(drawTraffic);
   resized.observe(paths);
   signal.addEventListener("abort", () => resized.disconnect());
   addEventListener("hashchange", render, { signal });
   filter.addEventListener("input", render, { signal });
-
-  const read = async (signal) => {
-    let isFirst = true;
-    for await (const update of lines(`/skiff/picture?${new URLSearchParams({ namespace })}`, { signal })) {
-      lastLineAt = Date.now();
-      if (update.packets) {
-        const before = JSON.stringify(traffic.rates);
-        traffic = measure(traffic, update.packets);
-        if (before !== JSON.stringify(traffic.rates)) drawEdges();
-        continue;
-      }
-      // The old picture stays until a new stream has its first line.
-      if (isFirst) for (const known of [items, verdicts]) known.clear();
-      isFirst = false;
-      live = items;
-      for (const [id, verdict] of Object.entries(update.verdicts ?? {})) {
-        if (verdict) verdicts.set(id, verdict);
-        else verdicts.delete(id);
-      }
-      for (const [id, item] of Object.entries(update.items ?? {})) {
-        const [kind, namespace, name] = id.split("/");
-        if (item) items.set(id, { id, kind, namespace, name, ...item });
-        else items.delete(id);
-      }
-      render();
-    }
-  };
-  follow(signal, error, (signal) => read(signal).finally(() => live === items && (live = undefined)));
 }
 
-/** Adds a section, and returns the function that fills it with groups. */
+/** The totals that would say "0 of 0" only because the server leaves out their kind. @param {string} namespace */
+async function findUnreadableTotals(namespace) {
+  const hasNodes = await may("watch", "nodes");
+  const hasServices = await may("watch", "services", namespace);
+  const hasEndpoints = await may("watch", "endpointslices.discovery.k8s.io", namespace);
+  return [...(hasNodes ? [] : ["Nodes"]), ...(hasServices && hasEndpoints ? [] : ["Services"])];
+}
+
+/** @param {Card} card @param {string} wanted */
+function matches(card, wanted) {
+  const texts = [card, ...card.pods].flatMap((item) => [item.id, item.text, item.images]);
+  return containsText([...texts, card.cause], wanted);
+}
+
+/** @param {number} found @param {number} all @param {string} noun */
+function describeHidden(found, all, noun) {
+  if (found > MAX_CARDS) return `${found - MAX_CARDS} more; use the filter to find them.`;
+  if (found < all) return `${describeMatches(found, all, noun)}.`;
+  return found ? "" : "Nothing to show.";
+}
+
+/**
+ * Adds a section, and returns the function that fills it with groups.
+ * @param {HTMLElement} parent @param {string} name @param {boolean} withNamespace
+ * @returns {(title: string, groups: Group[]) => void}
+ */
 function addSection(parent, name, withNamespace) {
-  const [heading, linked, singles] = [h("h2.label"), h("div.linked"), h("div.cards")];
+  const heading = h("h2.label");
+  const linked = h("div.linked");
+  const singles = h("div.cards");
   // Single cards are dense, so more trouble fits on the first screen.
-  const section = h(
-    `section.${name}`,
-    { hidden: true },
-    heading,
-    name !== "others" ? [singles, linked] : [linked, singles],
-  );
+  const parts = name === "others" ? [linked, singles] : [singles, linked];
+  const section = h(`section.${name}`, { hidden: true }, heading, parts);
   parent.append(section);
   return (title, groups) => {
-    const { many = [], one = [] } = Object.groupBy(groups, ({ cards }) =>
-      cards.length > 1 ? "many" : "one",
-    );
+    const connected = groups.filter(({ cards }) => cards.length > 1);
+    const unconnected = groups.filter(({ cards }) => cards.length === 1);
+    const hasRoutes = connected.some(({ cards }) => cards.some((card) => card.column === COLUMN.routes));
     section.hidden = !groups.length;
     heading.textContent = title;
-    linked.classList.toggle(
-      "routed",
-      many.some(({ cards }) => cards.some((card) => card.column === 0)),
-    );
-    show(linked, many, (group) => drawGroup(group, withNamespace));
-    show(singles, one, ({ cards }) => drawCard(cards[0], withNamespace));
+    linked.classList.toggle("routed", hasRoutes);
+    show(linked, connected, (/** @type {Group} */ group) => drawGroup(group, withNamespace));
+    show(singles, unconnected, (/** @type {Group} */ group) => drawCard(group.cards[0], withNamespace));
   };
 }
 
-/** Marks the open object, and its pods on their nodes. */
+/** Marks the open object, and its pods on their nodes. @param {HTMLElement} parent */
 function highlight(parent) {
-  const { open } = route();
+  const { open = "" } = route();
   const own = byId(parent, open);
-  const pods = own?.matches(".title") ? own.parentNode.querySelectorAll(".pod") : [];
-  const ids = new Set([open, ...[...pods].map((pod) => pod.dataset.id)]);
-  for (const one of parent.querySelectorAll("[data-id]"))
-    one.classList.toggle("open", ids.has(one.dataset.id));
+  const pods = own?.matches(".title") ? own.parentElement?.querySelectorAll(".pod") : undefined;
+  const ids = new Set([open, ...[...(pods ?? [])].map((pod) => pod.getAttribute("data-id"))]);
+  for (const element of parent.querySelectorAll("[data-id]"))
+    element.classList.toggle("open", ids.has(element.getAttribute("data-id")));
 }
 
-function note(number) {
-  if (number > MAX_CARDS) return `${number - MAX_CARDS} more; use the filter to find them.`;
-  return number ? "" : "Nothing to show.";
+/** @param {string} title @param {Item[]} items @param {boolean} isChosen */
+function sumUp(title, items, isChosen) {
+  const good = items.filter((item) => !rank(item)).length;
+  return { title, all: items.length, good, state: worst(items), isChosen };
 }
 
-/** Packets per second since the last counts. */
-function measure(last, packets) {
-  const at = performance.now();
-  const rate = (id) => (last.at ? (packets[id] - (last.packets[id] ?? 0)) / ((at - last.at) / 1000) : 0);
-  return {
-    at,
-    packets,
-    rates: Object.fromEntries(Object.keys(packets).map((id) => [id, Math.ceil(rate(id))])),
-  };
-}
-
-/** Puts pods into the cards of their workloads and nodes, and connected cards into groups. */
-function join(items, verdicts) {
-  const [cards, pods] = [new Map(), []];
-  const cardOf = (item) => {
-    // The limit ends circles of owners.
-    for (let depth = 0; depth < 3 && !(item.kind in COLUMNS) && items.has(item.owner); depth++)
-      item = items.get(item.owner);
-    if (!cards.has(item.id))
-      cards.set(item.id, { ...item, column: COLUMNS[item.kind] ?? WORKLOADS, pods: [], targets: [] });
-    return cards.get(item.id);
-  };
-  for (const item of [...items.values()].sort(byName)) {
-    if (item.kind === "EndpointSlice" && !items.has(item.owner)) continue;
-    const card = cardOf(item);
-    const node = items.get(`Node//${item.node}`);
-    if (item.kind === "Pod") {
-      const pod = { ...item, revision: item.revision ?? items.get(item.owner)?.revision };
-      for (const holder of new Set([card, node && cardOf(node)])) holder?.pods.push(pod);
-      pods.push(pod);
-    }
-    if (item.kind === "EndpointSlice" && rank(item) < rank(card)) card.state = item.state;
-    for (const id of item.targets ?? []) {
-      const target = items.has(id) && cardOf(items.get(id));
-      if (target && target.kind !== "Node" && !card.targets.includes(target.id)) card.targets.push(target.id);
-      if (!target && card.column === 0) card.state = "Failed";
-    }
-  }
-  // Policies, claims and the like have a card only while they cause trouble.
-  for (const [id, { state }] of verdicts) {
-    const [kind, namespace, name] = id.split("/");
-    if (!cards.has(id) && !TRACEABLE.includes(kind))
-      cards.set(id, { id, kind, namespace, name, state, pods: [], targets: [] });
-  }
-  const all = [...cards.values()];
-  for (const card of all.filter((card) => card.kind !== "Node")) {
-    const verdict = verdicts.get(card.id);
-    if (card.state === "Waiting" && worst(card.pods) === "Failed") card.state = "Failed";
-    if (verdict) Object.assign(card, { state: worst([card, verdict]), cause: verdict.message });
-    markOldPods(card);
-  }
-  return {
-    pods,
-    nodes: all.filter((card) => card.kind === "Node").sort(byName),
-    groups: group(all.filter((card) => card.kind !== "Node")),
-  };
-}
-
-function group(cards) {
-  const groups = new Map(cards.map((card) => [card.id, [card]]));
-  for (const card of cards) {
-    for (const target of card.targets) {
-      const [own, other] = [groups.get(card.id), groups.get(target)];
-      if (own === other) continue;
-      own.push(...other);
-      for (const moved of other) groups.set(moved.id, own);
-    }
-  }
-  const describe = (cards) => ({ id: `${cards[0].namespace}/${cards[0].name}`, state: worst(cards), cards });
-  return [...new Set(groups.values())]
-    .map(describe)
-    .sort((a, b) => b.cards.length - a.cards.length || byName(a, b));
-}
-
-function categorize({ nodes, pods, groups }) {
-  const cards = groups.flatMap((group) => group.cards).sort(byName);
-  const [routes, services, workloads] = [0, 1, WORKLOADS].map((column) =>
-    cards.filter((card) => card.column === column),
-  );
-  return {
-    Nodes: nodes,
-    Workloads: workloads,
-    Pods: pods,
-    Services: services,
-    ...(routes.length && { Routes: routes }),
-  };
-}
-
-function total(title, all, isChosen) {
-  return {
-    title,
-    all: all.length,
-    good: all.filter((one) => !rank(one)).length,
-    state: worst(all),
-    isChosen,
-  };
-}
-
-/** A click shows only the objects that the total counts; a second one shows all again. */
+/**
+ * A click shows only the objects that the total counts; a second one shows all again.
+ * @param {ReturnType<typeof sumUp>} total
+ */
 function drawTotal({ title, all, good, state, isChosen }) {
   const onclick = () => go({ only: isChosen ? "" : title });
   return h(
@@ -284,50 +163,14 @@ function drawTotal({ title, all, good, state, isChosen }) {
   );
 }
 
+/** @param {Group} group @param {boolean} withNamespace */
 function drawGroup({ cards }, withNamespace) {
-  // Cards along a path share a cause, and only the last one tells it.
-  const isEcho = ({ cause, targets }) =>
-    cards.some((next) => next.cause === cause && targets.includes(next.id));
-  const column = (index) =>
-    limit(
-      cards.filter((card) => card.column === index),
-      MAX_CARDS,
-    );
-  const draw = (index) =>
-    h(
-      "div.column",
-      {},
-      column(index).map((card) => drawCard({ ...card, isEcho: isEcho(card) }, withNamespace)),
-    );
-  return h("section.group", {}, [0, 1, WORKLOADS].map(draw), h("svg", { "aria-hidden": "true" }));
-}
-
-/** Draws the paths between cards. It measures all before it draws any, for a single layout. */
-function connect(paths, { packets, rates }) {
-  for (const label of paths.querySelectorAll(".packets")) {
-    const { id } = label.parentNode.firstChild.dataset;
-    const unit = id.startsWith("Service/") ? "packet" : "request";
-    label.textContent =
-      rates[id] > 0 ? `${count(rates[id], unit)}/s` : packets[id] ? count(packets[id], unit) : "";
-  }
-  const edgesOf = (group) =>
-    [...group.querySelectorAll("[data-targets]")].flatMap((from) => {
-      const ends = from.dataset.targets.split(" ").map((id) => byId(group, id)?.closest(".card"));
-      return ends
-        .filter(Boolean)
-        .map((to) => ({ d: curve(from, to), class: rates[from.firstChild.dataset.id] > 0 && "busy" }));
-    });
-  const measured = [...paths.querySelectorAll(".group")].map((group) => [group.lastChild, edgesOf(group)]);
-  for (const [svg, edges] of measured) show(svg, edges, (edge) => h("path", edge));
-}
-
-function curve(from, to) {
-  const [y1, end] = [from, to].map((card) => card.offsetTop + card.offsetHeight / 2);
-  // Offsets are rounded, which would bend a level path.
-  const y2 = Math.abs(end - y1) < 2 ? y1 : end;
-  const [x1, x2] = [from.offsetLeft + from.offsetWidth, to.offsetLeft - 8];
-  const arrow = `${x2} ${y2}h6m-4 -4l4 4l-4 4`;
-  // In a narrow window the cards are stacked, and paths run beside them.
-  if (x2 < x1) return `M${from.offsetLeft} ${y1 + 14}C-8 ${y1 + 14} -8 ${y2} ${arrow}`;
-  return `M${x1} ${y1}C${(x1 + x2) / 2} ${y1} ${(x1 + x2) / 2} ${y2} ${arrow}`;
+  /** Cards along a path share a cause, and only the last one tells it. @param {Card} card */
+  const isEcho = ({ cause, targets }) => cards.some((next) => next.cause === cause && targets.includes(next.id));
+  const columns = Object.values(COLUMN).map((column) => {
+    const own = cards.filter((card) => card.column === column);
+    const drawn = limit(own, MAX_CARDS).map((card) => drawCard({ ...card, isEcho: isEcho(card) }, withNamespace));
+    return h("div.column", {}, drawn);
+  });
+  return h("section.group", {}, columns, h("svg", { "aria-hidden": "true" }));
 }

@@ -1,77 +1,107 @@
 // Slow motion of a lab: a dock below the view, which pauses parts and shows their steps.
 
-import { follow, json } from "./api.js";
-import { alertLine, attempt, h, show } from "./dom.js";
+import { follow, json, lines, send } from "./api.js";
+import { alertLine, attempt, button, go, h, route, show } from "./dom.js";
+import { rightsChanges } from "./rights.js";
+import { pointTo } from "./spotlight.js";
 
 /**
- * @typedef {Record<"actor" | "action" | "rule" | "file" | "function", string> &
- *   {number: number, saw: string[], diff: string[], finished: boolean, error?: string}} Step
- * @typedef {{version: string, paused: string[], taken: Step[], next: Step[], waiting: number}} Progress
+ * The types of observability/src/slow/mod.rs.
+ * @typedef {Record<"actor" | "action" | "rule" | "file" | "function", string> & {
+ *   number: number, saw: string[], diff: string[], finished: boolean, error?: string,
+ *   object?: {kind: string, namespace: string, name: string},
+ * }} Step
+ * @typedef {{paused: string[], taken: Step[], next: Step[], waiting: number}} Progress
  */
 
+const PATH = "/skiff/slow";
 const PARTS = ["controllers", "scheduler", "agents"];
 /** @type {Record<string, string>} */
 const SIGNS = { "+": "Done", "-": "Failed" };
 const DIFF_LINES = 5;
-const GATHER_MILLIS = 50;
-
-/** @param {string} operation @param {unknown} input @param {AbortSignal?} signal */
-const post = (operation, input = null, signal = null) =>
-  json(`/skiff/slow/${operation}`, {
-    method: "POST",
-    type: "application/json",
-    body: JSON.stringify(input),
-    signal,
-  });
 
 /**
- * Fills `dock` and puts its switch after `anchor`, if the user may pause this cluster.
+ * Follows slow motion if the cluster is a lab. A user who may steer the lab gets the controls in `dock`, and their
+ * switch after `anchor`. Any other user gets a notice while the lab is paused.
  * @param {HTMLElement} dock @param {Element} anchor
  */
-export async function offerSlowMotion(dock, anchor) {
-  const { steerable, paused } = await json("/skiff/slow");
-  if (steerable) {
-    const toggle = h(
-      "button.slow",
-      { value: "slow", onclick: () => (dock.hidden = !dock.hidden) },
-      "Slow motion",
-    );
-    anchor.after(toggle);
-    await steer(dock, toggle);
-  } else if (paused.length) {
-    dock.append(h("p", {}, `When this page was loaded, the lab was paused (${paused.join(", ")}).`));
-    dock.hidden = false;
+export function offerSlowMotion(dock, anchor) {
+  const toggle = h("button.slow", { value: "slow", hidden: true, onclick: () => (dock.hidden = !dock.hidden) });
+  anchor.after(toggle);
+  const lost = alertLine();
+  const notice = h("p.slow-notice", { role: "status" });
+  const controls = createControls(lost);
+  let wasPaused = false;
+
+  /** @param {{steerable: boolean, progress: Progress}} report */
+  function draw({ steerable, progress }) {
+    const isPaused = progress.paused.length > 0;
+    const content = steerable ? controls.element : notice;
+    if (content.parentNode !== dock) dock.replaceChildren(content);
+    toggle.hidden = !steerable;
+    toggle.textContent = isPaused ? "Slow motion: paused" : "Slow motion";
+    notice.textContent = isPaused
+      ? `The lab is paused (${progress.paused.join(", ")}). Your changes take effect when it continues.`
+      : "";
+    if (!steerable) dock.hidden = !isPaused;
+    else if (isPaused && !wasPaused) dock.hidden = false;
+    wasPaused = isPaused;
+    controls.update(progress);
   }
+
+  let following = new AbortController();
+  function followLab() {
+    following.abort();
+    following = new AbortController();
+    follow(following.signal, lost, async (signal) => {
+      const { lab } = await json(PATH, { signal });
+      if (!lab) return following.abort();
+      for await (const report of lines(`${PATH}?watch=true`, { signal })) draw(report);
+    });
+  }
+  followLab();
+  rightsChanges.addEventListener("change", followLab);
 }
 
-/** @param {HTMLElement} dock @param {Element} toggle */
-function steer(dock, toggle) {
+/** @param {HTMLElement} lost The line for the errors of the stream. */
+function createControls(lost) {
   /** @type {Progress} */
-  let progress = { version: "", paused: [], taken: [], next: [], waiting: 0 };
+  let progress = { paused: [], taken: [], next: [], waiting: 0 };
+  /** The number of the step that the user has chosen, or 0 for the newest step. */
   let chosen = 0;
   let isStepping = false;
-  const [error, lost, waiting] = [alertLine(), alertLine(), h("span.note", { role: "status" })];
-  const [list, details] = [h("div.slow-list"), h("div.slow-step", { tabindex: 0 })];
+  let foundNoAction = false;
 
-  /** @param {boolean} is @param {string[]} parts */
-  const setPaused = (is, parts) => attempt(error, () => post(is ? "pause" : "resume", parts));
+  const error = alertLine();
+  const status = h("span.note", { role: "status" });
+  const list = h("div.slow-list");
+  const details = h("div.slow-step", { tabindex: 0 });
+  const step = button("button.primary", "Step", error, takeStep);
+  const all = h("button.all", { onclick: () => setPaused(!progress.paused.length, []) });
   const boxes = PARTS.map((part) =>
     h("input", { type: "checkbox", onchange: () => setPaused(!progress.paused.includes(part), [part]) }),
   );
-  const all = h("button.all", { onclick: () => setPaused(!progress.paused.length, []) });
-  const step = h("button.primary", { onclick: takeStep }, "Step");
   const labels = PARTS.map((part, at) => h("label", {}, boxes[at], ` hold ${part}`));
-  dock.append(h("div.slow-bar", {}, step, all, labels, waiting), error, lost, list, details);
+  const bar = h("div.slow-bar", {}, step, all, labels, status);
+  const element = h("div.slow-controls", {}, h("div.slow-queue", {}, bar, error, lost, list), details);
 
-  async function takeStep() {
-    // One request at a time: a browser has few connections.
-    if (isStepping) return;
-    [isStepping, chosen] = [true, 0];
-    await attempt(error, () => post("step"));
-    isStepping = false;
+  /** @param {boolean} isPaused @param {string[]} parts */
+  async function setPaused(isPaused, parts) {
+    await attempt(error, () => send("POST", `${PATH}/${isPaused ? "pause" : "resume"}`, parts));
+    if (error.textContent) draw();
   }
 
-  const selected = () => [...list.querySelectorAll("button")].find((row) => row.ariaCurrent);
+  async function takeStep() {
+    chosen = 0;
+    isStepping = true;
+    draw();
+    try {
+      foundNoAction = !(await send("POST", `${PATH}/step`, null));
+    } finally {
+      isStepping = false;
+      draw();
+    }
+  }
 
   /** @param {number} number */
   function choose(number) {
@@ -80,62 +110,85 @@ function steer(dock, toggle) {
     selected()?.focus();
   }
 
+  const selected = () => [...list.querySelectorAll("button")].find((row) => row.ariaCurrent);
+
+  function describeQueue() {
+    const newest = progress.taken.at(-1);
+    if (!progress.paused.length) return "";
+    if (isStepping) return newest && !newest.finished ? `Step ${newest.number} is running…` : "Taking a step…";
+    return foundNoAction ? "No action is waiting" : `${progress.waiting} waiting`;
+  }
+
+  /** @param {{number: number, text: string, isCurrent: boolean}} row */
+  function drawRow({ number, text, isCurrent }) {
+    if (!number) return h("p.note", {}, `waits: ${text}`);
+    return h("button", { "aria-current": isCurrent && "step", onclick: () => choose(number) }, `${number}. ${text}`);
+  }
+
   function draw() {
     const { paused, taken, next } = progress;
     const current = taken.find((one) => one.number === chosen) ?? taken.at(-1);
     boxes.forEach((box, at) => (box.checked = paused.includes(PARTS[at])));
-    step.disabled = !paused.length;
+    step.toggleAttribute("disabled", !paused.length);
     all.textContent = paused.length ? "Resume" : "Pause all";
-    toggle.textContent = paused.length ? "Slow motion: paused" : "Slow motion";
-    waiting.textContent = paused.length ? `${progress.waiting} waiting` : "";
-    const rows = [...taken, ...next].map((one, at) => [one.number, sentence(one), one === current, at]);
-    show(list, rows, (/** @type {[number, string, boolean]} */ [number, text, isCurrent]) =>
-      number
-        ? h(
-            "button",
-            { "aria-current": isCurrent && "step", onclick: () => choose(number) },
-            `${number}. ${text}`,
-          )
-        : h("p.note", {}, `waits: ${text}`),
-    );
-    show(details, [current ?? null], describe);
+    status.textContent = describeQueue();
+
+    // The position tells waiting actions with the same text apart.
+    const rows = [...taken, ...next].map((one, position) => {
+      return { position, number: one.number, text: sentence(one), isCurrent: one === current };
+    });
+    show(list, rows, drawRow);
+    show(details, [{ step: current, shownNamespace: route().namespace }], describe);
     if (!chosen) list.scrollTop = (selected()?.offsetTop ?? 0) - list.clientHeight / 2;
+
+    const object = paused.length ? current?.object : undefined;
+    pointTo(current?.number ?? 0, object ? `${object.kind}/${object.namespace}/${object.name}` : "");
   }
 
-  return follow(new AbortController().signal, lost, async (signal) => {
-    while (!signal.aborted) {
-      const wasPaused = progress.paused.length > 0;
-      progress = await post("progress", progress.version, signal);
-      if (!wasPaused && progress.paused.length) dock.hidden = false;
-      draw();
-      await new Promise((resolve) => setTimeout(resolve, GATHER_MILLIS));
+  /** @param {Progress} newer */
+  function update(newer) {
+    if (newer.paused.join() !== progress.paused.join()) {
+      error.textContent = "";
+      chosen = 0;
     }
-  });
+    foundNoAction = false;
+    progress = newer;
+    draw();
+  }
+
+  addEventListener("hashchange", draw);
+  return { element, update };
 }
 
 /** @param {Step} step */
 const sentence = ({ actor, action }) => `${actor} ${action}`;
 
-/** @param {Step?} step */
-function describe(step) {
+/** @param {{step?: Step, shownNamespace?: string}} subject */
+function describe({ step, shownNamespace }) {
   if (!step) return h("p.note", {}, "Pause the lab and change something. Each step lets one action through.");
-  /** @type {(all: Element[], most: number) => unknown[]} */
-  const fold = (all, most) =>
-    all.length > most + 1
-      ? [...all.slice(0, most), h("details", {}, h("summary", {}, `${all.length - most} more`), all.slice(most))]
-      : all;
-  const lines = fold(step.diff.map((line) => h("div", { "data-state": SIGNS[line[0]] }, line)), DIFF_LINES);
+  const namespace = step.object?.namespace;
+  const isElsewhere = Boolean(namespace && shownNamespace) && namespace !== shownNamespace;
+  const way = isElsewhere && h("button.link", { onclick: () => go({ namespace }) }, `Show namespace ${namespace}`);
+  const saw = step.saw.map((line) => h("p", {}, line));
+  const diff = step.diff.map((line) => h("div", { "data-state": SIGNS[line[0]] }, line));
   /** @param {string} label @param {unknown[]} content */
   const row = (label, ...content) => [h("span.note", {}, label), h("div", {}, ...content)];
   return h(
     "section",
     {},
-    h("b", {}, `${step.number}. ${sentence(step)}`),
-    row("saw", fold(step.saw.map((line) => h("p", {}, line)), 2)),
+    h("b", {}, `${step.number}. ${sentence(step)} `, way),
+    row("saw", fold(saw, 2)),
     row("rule", step.rule),
     row("code", h("code", {}, `${step.file}, fn ${step.function}`)),
     step.error
       ? row("failed", step.error)
-      : row("diff", step.finished ? h("pre", {}, lines) : "Not ended yet."),
+      : row("diff", step.finished ? h("pre", {}, fold(diff, DIFF_LINES)) : "Not ended yet."),
   );
+}
+
+/** Hides the lines after the first `most` behind a summary. @param {Element[]} all @param {number} most */
+function fold(all, most) {
+  if (all.length <= most + 1) return all;
+  const rest = h("details", {}, h("summary", {}, `${all.length - most} more`), all.slice(most));
+  return [...all.slice(0, most), rest];
 }
