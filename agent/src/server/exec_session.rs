@@ -17,7 +17,7 @@ use super::{
     byte_queue,
     exec::{Incoming, Outgoing, SessionOptions},
 };
-use crate::runtime::{Output, Result, Runtime, Session, Terminal};
+use crate::runtime::{Output, Result, Runtime, RuntimeError, Session, Terminal, TerminalSize};
 
 /// The number of output bytes that are buffered for the client while the process is running.
 const OUTPUT_BUFFER_BYTES: u32 = 256 << 10;
@@ -33,6 +33,8 @@ const EXIT_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// only some time after the output has closed.
 const MAX_EXIT_CODE_POLLS: u32 = 50;
 const EXIT_CODE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The pauses between the attempts to resize a terminal, in milliseconds.
+const RESIZE_PAUSES_MILLIS: [u64; 7] = [20, 50, 100, 200, 500, 1000, 2000];
 
 /// Copies data between the client and the process, in both directions. Returns the session's final
 /// `Status`, or `None` if the session stopped because the client disconnected.
@@ -101,7 +103,7 @@ async fn forward_client_input(
             Incoming::Stdin(bytes) => input.write_all(&bytes).await.and(input.flush().await),
             Incoming::StdinClosed => input.shutdown().await,
             Incoming::Resize(size) => {
-                runtime.resize(terminal, size).await.map_err(std::io::Error::other)
+                resize_with_retries(runtime, terminal, size).await.map_err(std::io::Error::other)
             }
         };
         if let Err(error) = result {
@@ -113,6 +115,24 @@ async fn forward_client_input(
     }
     // This fails if the input is already closed, which is harmless.
     let _ = input.shutdown().await;
+}
+
+/// Resizes a terminal, and tries again after a failure.
+///
+/// Docker opens a session before it starts the process, and refuses a resize if the start takes
+/// long. Clients send each size only once, so the process would otherwise have no size at all.
+async fn resize_with_retries(
+    runtime: &dyn Runtime,
+    terminal: &Terminal,
+    size: TerminalSize,
+) -> Result<()> {
+    for pause_millis in RESIZE_PAUSES_MILLIS {
+        match runtime.resize(terminal, size).await {
+            result @ (Ok(()) | Err(RuntimeError::NotFound(_))) => return result,
+            Err(_) => tokio::time::sleep(Duration::from_millis(pause_millis)).await,
+        }
+    }
+    runtime.resize(terminal, size).await
 }
 
 /// Sends the process's output to the client, as fast as the client reads it.
@@ -232,6 +252,30 @@ mod tests {
             _ = pumping => panic!("the command was killed"),
             count = process.read_to_string(&mut read) => assert_eq!(count.unwrap(), 4),
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refused_size_is_sent_again_before_the_input() {
+        let (input, mut process) = tokio::io::duplex(16);
+        let (incoming_tx, incoming_rx) = byte_queue::channel(1024);
+        incoming_tx.send(Incoming::Resize(TerminalSize { width: 80, height: 24 })).await.unwrap();
+        incoming_tx.send(Incoming::Stdin("stty".into())).await.unwrap();
+        drop(incoming_tx);
+        let runtime = FakeRuntime::new();
+        // This call makes the session known to the fake runtime.
+        runtime.end_exec("e").await.unwrap();
+        runtime.set_down(true);
+
+        let terminal = Terminal::Exec("e".into());
+        let forwarding = forward_client_input(&runtime, &terminal, incoming_rx, input);
+        tokio::join!(forwarding, async {
+            let early = timeout(Duration::from_secs(1), process.read_u8()).await;
+            assert!(early.is_err(), "the input overtook the size");
+            let calls_while_down = runtime.calls().len();
+            runtime.set_down(false);
+            assert_eq!(process.read_u8().await.unwrap(), b's');
+            assert_eq!(runtime.calls().len(), calls_while_down + 1);
+        });
     }
 
     #[tokio::test(start_paused = true)]
