@@ -1,149 +1,197 @@
-// A small VT100: cursor movement, erasing and scrolling, for shells, top and vi.
-// Left out: colours, wide characters and changes of size.
+// The terminal of the Shell tab: the keyboard, the clipboard and the mouse around a screen.
+//
+// An invisible text field at the cursor receives the text, so that dead keys, input methods (IME) and the
+// keyboards of phones work.
 
-import { eachFrame, h } from "./dom.js";
+import { h } from "./dom.js";
+import { encodeKey, encodePaste, encodeWheel, latinKey } from "./keys.js";
+import { TerminalScreen } from "./screen.js";
 
-const SCROLLBACK = 1000;
-const KEYS = { Enter: "\r", Backspace: "\x7f", Tab: "\t", Escape: "\x1b", Delete: "\x1b[3~" };
-const CURSOR_KEYS = { ArrowUp: "A", ArrowDown: "B", ArrowRight: "C", ArrowLeft: "D", Home: "H", End: "F" };
-/** A control sequence, a window title, another escape sequence, or one character. */
-const TOKEN = /\x1b\[([0-?]*)[ -/]*([@-~])|\x1b\][^\x07\x1b]*|\x1b[ -/]*[0-~]|[^]/gu;
-const UNFINISHED = /\x1b(\[[ -?]{0,40}|\][^\x07\x1b]{0,200}|[ -/])?$/;
-
-const clamp = (value, most) => Math.max(0, Math.min(value, most));
+const MODIFIER_KEYS = ["Shift", "Control", "Alt", "AltGraph", "Meta", "CapsLock"];
+/** The key code of a key that an input method handles. */
+const IME_KEY_CODE = 229;
+const ROWS_PER_WHEEL_STEP = 3;
+/**
+ * Buttons for the keys that the keyboard of a phone lacks.
+ * @type {Record<string, import("./keys.js").Key>}
+ */
+const TOUCH_KEYS = {
+  Esc: { key: "Escape" },
+  Tab: { key: "Tab" },
+  "^C": { key: "c", ctrlKey: true },
+  "^D": { key: "d", ctrlKey: true },
+  "←": { key: "ArrowLeft" },
+  "↓": { key: "ArrowDown" },
+  "↑": { key: "ArrowUp" },
+  "→": { key: "ArrowRight" },
+};
 
 export class Terminal {
-  x = 0;
-  y = 0;
-  saved = [0, 0];
-  history = [];
-  unfinished = "";
-  cursorKeyPrefix = "\x1b[";
-
-  /** Fills `parent`, and calls `send` with the user's input. */
-  constructor(parent, send) {
-    const sample = h("span", {}, "0".repeat(10));
-    const input = h("textarea", { "aria-label": "Shell input", autocapitalize: "off", spellcheck: "false" });
-    this.screen = h("pre", { onclick: () => getSelection().isCollapsed && input.focus() }, sample);
-    parent.replaceChildren(this.screen, input);
-    this.width = Math.max(20, Math.floor(this.screen.clientWidth / (sample.offsetWidth / 10)) - 3);
-    this.height = Math.max(
-      5,
-      Math.floor(this.screen.clientHeight / parseFloat(getComputedStyle(parent).lineHeight)),
-    );
-    this.rows = Array.from({ length: this.height }, () => this.blank());
-    [this.top, this.bottom] = [0, this.height - 1];
-    input.oninput = (event) => {
-      if (event.isComposing) return;
-      send(input.value.replaceAll("\n", "\r"));
-      input.value = "";
-    };
-    input.addEventListener("compositionend", input.oninput);
-    input.onkeydown = (event) => {
-      const text = this.sequenceOf(event);
-      if (!text) return;
-      event.preventDefault();
-      send(text);
-    };
-    sample.remove();
-    input.focus();
-  }
-
-  write(text) {
-    const all = this.unfinished + text;
-    this.unfinished = all.match(UNFINISHED)?.[0] ?? "";
-    for (const [token, parameters, command] of all
-      .slice(0, all.length - this.unfinished.length)
-      .matchAll(TOKEN)) {
-      if (command) this.control(command, parameters);
-      else this.put(token);
-    }
-    this.history = this.history.slice(-SCROLLBACK);
-    this.render();
-  }
-
-  sequenceOf({ key, ctrlKey, shiftKey, altKey }) {
-    if (shiftKey && key === "Tab") return null;
-    // Ctrl+V pastes.
-    if (ctrlKey && !altKey && /^[a-uw-z]$/.test(key)) return String.fromCharCode(key.charCodeAt(0) & 0x1f);
-    return CURSOR_KEYS[key] ? this.cursorKeyPrefix + CURSOR_KEYS[key] : KEYS[key];
-  }
-
-  put(token) {
-    if (token === "\r") this.x = 0;
-    else if (token === "\n" || token === "\x1bD") this.lineFeed();
-    else if (token === "\b") this.move(this.x - 1, this.y);
-    else if (token === "\t") this.move(this.x + 8 - (this.x % 8), this.y);
-    else if (token === "\x1b7") this.saved = [this.x, this.y];
-    else if (token === "\x1b8") this.move(...this.saved);
-    else if (token === "\x1bM" && this.y === this.top) this.scroll(this.bottom, this.top);
-    else if (token === "\x1bM") this.move(this.x, this.y - 1);
-    else if (token >= " ") {
-      if (this.x === this.width) {
-        this.x = 0;
-        this.lineFeed();
-      }
-      this.rows[this.y][this.x++] = token;
-    }
-  }
-
-  control(command, parameters) {
-    const [first, second] = parameters.split(";").map((text) => parseInt(text) || 0);
-    const [steps, { x, y }] = [first || 1, this];
-    if (command === "A") this.move(x, y - steps);
-    else if (command === "B") this.move(x, y + steps);
-    else if (command === "C") this.move(x + steps, y);
-    else if (command === "D") this.move(x - steps, y);
-    else if (command === "G") this.move(steps - 1, y);
-    else if (command === "H" || command === "f") this.move((second || 1) - 1, steps - 1);
-    else if (command === "J" || command === "K") this.erase(first, command === "J");
-    else if (command === "r")
-      [this.top, this.bottom] = [steps, second || this.height].map((row) => clamp(row - 1, this.height - 1));
-    else if (parameters === "?1") this.cursorKeyPrefix = command === "h" ? "\x1bO" : "\x1b[";
-  }
-
-  /** Erases after the cursor (mode 0), before it (1) or both, in its line or on the screen. */
-  erase(mode, screen) {
-    this.rows[this.y].fill(" ", mode === 0 ? this.x : 0, mode === 1 ? this.x + 1 : this.width);
-    if (!screen) return;
-    for (const row of this.rows.slice(mode === 0 ? this.y + 1 : 0, mode === 1 ? this.y : this.height))
-      row.fill(" ");
-  }
-
-  move(x, y) {
-    [this.x, this.y] = [clamp(x, this.width - 1), clamp(y, this.height - 1)];
-  }
-
-  lineFeed() {
-    if (this.y !== this.bottom) return this.move(this.x, this.y + 1);
-    if (this.top === 0) this.history.push(this.rows[0].join("").trimEnd());
-    this.scroll(this.top, this.bottom);
-  }
-
-  scroll(removed, added) {
-    this.rows.splice(removed, 1);
-    this.rows.splice(added, 0, this.blank());
-  }
-
-  blank() {
-    return Array(this.width).fill(" ");
-  }
-
-  render = eachFrame(() => {
-    const [lines, row] = [this.rows.map((row) => row.join("").trimEnd()), this.rows[this.y]];
-    const before = [...this.history, ...lines.slice(0, this.y), row.slice(0, this.x).join("")];
-    const after = [
-      row
-        .slice(this.x + 1)
-        .join("")
-        .trimEnd(),
-      ...lines.slice(this.y + 1),
-    ];
-    this.screen.replaceChildren(
-      before.join("\n"),
-      h("span.cursor", {}, row[this.x] ?? " "),
-      after.join("\n"),
-    );
-    this.screen.scrollTop = this.screen.scrollHeight;
+  #screen = new TerminalScreen();
+  #input = h("textarea", {
+    "aria-label": "Shell input",
+    autocapitalize: "off",
+    autocomplete: "off",
+    autocorrect: "off",
+    spellcheck: "false",
   });
+  /** @type {import("./keys.js").Modes} */
+  #modes = {};
+  /** The movement of the wheel that has not yet added up to a step, in rows. */
+  #wheelRows = 0;
+  #send;
+
+  element = h("div.console.terminal", {}, this.#screen.element, this.#input, this.#drawTouchKeys());
+
+  /** @param {(text: string) => void} send is called with the user's input. */
+  constructor(send) {
+    this.#send = send;
+    this.element.addEventListener("keydown", (event) => this.#onKey(event));
+    this.element.addEventListener("copy", (event) => this.#onCopy(event));
+    this.element.addEventListener("paste", (event) => this.#onPaste(event));
+    this.element.addEventListener("wheel", (event) => this.#onWheel(event), { passive: false });
+    this.element.addEventListener("click", () => this.#screen.selectedText() || this.focus());
+    this.#listenForText();
+    this.#offerPasteInMenu();
+  }
+
+  /** Returns the size that fits into the element. */
+  fit() {
+    return this.#screen.fit();
+  }
+
+  focus() {
+    this.#input.focus({ preventScroll: true });
+  }
+
+  /** @param {import("./screen.js").Frame} frame */
+  draw(frame) {
+    this.#modes = frame.modes;
+    this.#screen.draw(frame);
+    this.#screen.placeAtCursor(this.#input);
+  }
+
+  /** Stops the input. The user can still scroll, select and copy. */
+  end() {
+    this.#modes = {};
+    this.#input.readOnly = true;
+    this.#screen.trimEnd();
+    this.element.classList.add("ended");
+  }
+
+  /** @param {string} text */
+  #type(text) {
+    if (!text) return;
+    this.#screen.scrollToEnd();
+    this.#send(text);
+  }
+
+  /** @param {KeyboardEvent} event */
+  #onKey(event) {
+    // The page's shortcuts, such as Esc and /, do not apply in a terminal.
+    event.stopPropagation();
+    const { key, shiftKey, ctrlKey, altKey, metaKey } = event;
+    if (MODIFIER_KEYS.includes(key) || (key === "Tab" && shiftKey)) return;
+
+    const shortcut = (ctrlKey || metaKey) && !altKey ? latinKey(event) : "";
+    if (["C", "INSERT"].includes(shortcut) && this.#screen.selectedText()) {
+      event.preventDefault();
+      document.execCommand("copy");
+      // End the selection, so that the next Ctrl+C interrupts.
+      getSelection()?.removeAllRanges();
+      this.focus();
+      return;
+    }
+    if (this.#input.readOnly) return;
+    if (shiftKey && ["PageUp", "PageDown"].includes(key) && !this.#modes.alternateScreen) {
+      event.preventDefault();
+      const { element } = this.#screen;
+      element.scrollBy(0, key === "PageUp" ? -element.clientHeight : element.clientHeight);
+      return;
+    }
+
+    // After a selection, the screen has the focus. The browser delivers this key's text to the new focus.
+    this.focus();
+    const pastes = shortcut === "V" || (key === "Insert" && shiftKey);
+    if (pastes || event.isComposing || event.keyCode === IME_KEY_CODE) return;
+    const sequence = encodeKey(event, this.#modes);
+    // Ctrl+Shift+C is meant to copy, so it neither interrupts nor opens the browser's developer tools.
+    const meansCopy = shortcut === "C" && shiftKey;
+    if (sequence) event.preventDefault();
+    if (!meansCopy) this.#type(sequence);
+  }
+
+  #listenForText() {
+    const input = this.#input;
+    const sendText = () => {
+      const text = input.value;
+      input.value = "";
+      // The clipboard of a phone's keyboard inserts its lines as text, without a paste event.
+      const isPaste = /\n./s.test(text);
+      this.#type(isPaste ? encodePaste(text, this.#modes) : text.replaceAll("\n", "\r"));
+    };
+    input.addEventListener("input", (event) => {
+      if (!(event instanceof InputEvent && event.isComposing)) sendText();
+    });
+    input.addEventListener("compositionstart", () => input.classList.add("composing"));
+    input.addEventListener("compositionend", () => {
+      input.classList.remove("composing");
+      sendText();
+    });
+    // Some keyboards of phones report Backspace only as an edit.
+    input.addEventListener("beforeinput", ({ inputType }) => {
+      if (inputType !== "deleteContentBackward" || input.value) return;
+      this.#type(encodeKey({ key: "Backspace" }, this.#modes));
+    });
+  }
+
+  /** The browser's menu offers Paste only above a text field, so a right click puts the field below the mouse. */
+  #offerPasteInMenu() {
+    this.element.addEventListener("mousedown", (event) => {
+      if (event.button !== 2 || this.#screen.selectedText()) return;
+      event.preventDefault();
+      this.#input.classList.add("covering");
+      this.focus();
+    });
+    const uncover = () => setTimeout(() => this.#input.classList.remove("covering"));
+    this.element.addEventListener("contextmenu", uncover);
+    this.element.addEventListener("mouseup", uncover);
+  }
+
+  /** @param {ClipboardEvent} event */
+  #onCopy(event) {
+    const text = this.#screen.selectedText();
+    if (!text) return;
+    event.preventDefault();
+    event.clipboardData?.setData("text/plain", text);
+  }
+
+  /** @param {ClipboardEvent} event */
+  #onPaste(event) {
+    event.preventDefault();
+    const text = event.clipboardData?.getData("text/plain");
+    if (text) this.#type(encodePaste(text, this.#modes));
+  }
+
+  /** Passes the wheel to a full-screen program. Otherwise the browser scrolls. @param {WheelEvent} event */
+  #onWheel(event) {
+    if (event.ctrlKey || !(this.#modes.alternateScreen || this.#modes.reportsMouse)) return;
+    event.preventDefault();
+    const isInPixels = event.deltaMode === WheelEvent.DOM_DELTA_PIXEL;
+    this.#wheelRows += isInPixels ? event.deltaY / this.#screen.cell.height : event.deltaY;
+    const steps = Math.trunc(this.#wheelRows / ROWS_PER_WHEEL_STEP);
+    this.#wheelRows -= steps * ROWS_PER_WHEEL_STEP;
+    const step = encodeWheel(steps < 0 ? "up" : "down", this.#screen.cellAt(event), this.#modes);
+    this.#type(step.repeat(Math.abs(steps)));
+  }
+
+  #drawTouchKeys() {
+    const buttons = Object.entries(TOUCH_KEYS).map(([label, key]) => {
+      const onclick = () => this.#type(encodeKey(key, this.#modes));
+      return h("button", { value: label, tabindex: -1, onclick }, label);
+    });
+    // The text field keeps the focus, so that the phone's keyboard stays open.
+    const onmousedown = (/** @type {Event} */ event) => event.preventDefault();
+    return h("div.touch-keys", { onmousedown }, buttons);
+  }
 }
