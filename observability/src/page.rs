@@ -12,10 +12,28 @@ macro_rules! files {
 
 /// The name and the content of each file of the dashboard.
 pub static FILES: &[(&str, &str)] = files! {
-    "actions.js" "cards.js" "code.js" "drafts.js" "drain.js" "parts.js" "summary.js" "workload.js"
-    "index.html" "style.css" "icon.svg" "main.js" "api.js" "dom.js" "picture.js" "list.js"
-    "details.js" "trace.js" "pod.js" "terminal.js" "editor.js" "yaml.js" "mesh.js" "layers.js"
-    "slow.js" "slow.css" "direct.js" "ages.js" "logs.js"
+    // The frame of the page.
+    "index.html" "icon.svg" "style.css" "main.js" "region.js" "menus.js" "views.js" "filter.js"
+    // Helpers for all parts.
+    "dom.js" "ages.js" "tasks.js" "leaving.js"
+    // The connection to the master.
+    "api.js" "proxy.js" "link.js" "streams.js" "watch.js" "banner.js" "link.css"
+    // The account's permissions.
+    "kinds.js" "rights.js" "refusal.js"
+    // The overview and slow motion.
+    "picture.js" "items.js" "groups.js" "cards.js" "paths.js" "spotlight.js" "slow.js" "slow.css"
+    // The lists, the mesh and the masters.
+    "list.js" "rows.js" "table.js" "mesh.js" "layers.js" "raft.js" "raft.css"
+    // The panel of one object, and its buttons.
+    "details.js" "tabs.js" "offers.js" "messages.js" "actions.js" "deletion.js" "drain.js"
+    "panel.css"
+    // The panel's tabs.
+    "trace.js" "summary.js" "parts.js" "workload.js" "revisions.js" "containers.js" "usage.js"
+    "logs.js" "podlogs.js" "workloadlogs.js"
+    // The YAML tab and Apply YAML.
+    "editor.js" "apply.js" "form.js" "code.js" "drafts.js" "conflicts.js" "direct.js" "editor.css"
+    // The Shell tab.
+    "shell.js" "terminal.js" "screen.js" "keys.js" "terminal.css"
 };
 
 /// One file of the dashboard's web page.
@@ -60,7 +78,7 @@ mod tests {
 
     #[test]
     fn the_page_is_small_and_complete() {
-        assert!(FILES.iter().map(|(_, text)| text.len()).sum::<usize>() <= 165_000);
+        assert!(FILES.iter().map(|(_, text)| text.len()).sum::<usize>() <= 340_000);
         let on_disk = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard")).unwrap();
         assert_eq!(on_disk.count(), FILES.len());
         assert_eq!(find("/ui/").unwrap().name, "index.html");
