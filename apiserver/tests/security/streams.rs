@@ -107,7 +107,7 @@ async fn streams_have_the_permissions_of_their_user() {
     let first = window.wait_for(|_| true).await.unwrap();
     assert_eq!(first, json!({"type": "heartbeat", "hasQuorum": true}));
 
-    assert_eq!(window.open(1, "/api/v1/namespaces/default/secrets").await, 403);
+    assert_eq!(window.open(1, "/api/v1/namespaces/default/secrets?watch=1").await, 403);
     assert_eq!(window.open(2, "no path").await, 400);
     assert_eq!(window.open(3, WATCH).await, 200);
     server.post(CONFIG_MAPS, configmap("a")).await.expect(201);
@@ -121,6 +121,32 @@ async fn streams_have_the_permissions_of_their_user() {
     assert_eq!(window.open(4, WATCH).await, 403);
     server.delete(&format!("{ACCOUNTS}/student"), Value::Null).await.expect(200);
     window.wait_until_closed().await;
+}
+
+#[tokio::test]
+async fn a_socket_serves_only_what_the_dashboard_follows() {
+    let server = start().await;
+    let mut window = Window::of_student(&server).await;
+    // The status 403 shows that the socket has passed the request on to the authorizer.
+    let cases = [
+        (WATCH, 200),
+        ("/skiff/raft", 200),
+        ("/skiff/slow?watch=true", 200),
+        ("/skiff/picture?namespace=default", 403),
+        ("/skiff/trace?kind=Pod&namespace=default&name=a&watch=true", 403),
+        ("/api/v1/namespaces/default/pods/a/log?follow=true", 403),
+        (CONFIG_MAPS, 400),
+        ("/api/v1/namespaces/default/secrets/a?watch=1", 400),
+        ("/api/v1/namespaces/default/pods/a/exec", 400),
+        ("/api/v1/namespaces/default/services/a/proxy/log", 400),
+        ("/api/v1/watch/namespaces/default/pods/a/proxy", 400),
+        ("/api/v1/nodes/a/%70roxy/logs", 400),
+        ("/skiff/v1/backup", 400),
+        ("/skiff/streams", 400),
+    ];
+    for (id, (path, code)) in (0..).zip(cases) {
+        assert_eq!(window.open(id, path).await, code, "{path}");
+    }
 }
 
 #[tokio::test]

@@ -7,6 +7,10 @@
 //! The socket grants nothing. Each stream is an ordinary request with the credentials of the
 //! handshake, so it is authorized, limited, audited and checked again like any other.
 //!
+//! A proxy that filters by path, such as `kubectl proxy --reject-paths`, cannot see the paths inside
+//! the socket. So the socket serves only what the dashboard follows: watches, the logs of pods, and
+//! [`DASHBOARD_STREAMS`].
+//!
 //! The client sends [`Command`]s as JSON. The server sends [`Notice`]s as JSON text messages, and
 //! the bodies as binary messages. A binary message begins with the ID of its stream, as four bytes
 //! in big-endian order.
@@ -29,14 +33,19 @@ use tokio_util::task::AbortOnDropHandle;
 use tower::Service as _;
 
 use super::{ApiService, ServerState};
+use crate::additions::raft;
 use crate::authn::Peer;
 use crate::error::ApiError;
 use crate::masters::wait_for_quorum_loss;
 use crate::monitoring::audit::ClientAddress;
+use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 
 pub(super) const PATH: &str = "/skiff/streams";
 const PROTOCOL: &str = "v1.streams.skiff";
+/// The paths that the socket serves although they are not resources.
+const DASHBOARD_STREAMS: [&str; 4] =
+    ["/skiff/picture", "/skiff/trace", raft::PATH, skiff_observability::slow::PATH];
 
 /// The maximum number of sockets that one user may have open on one master. A whole class may share
 /// one account.
@@ -181,6 +190,12 @@ impl Sender {
         let built = Request::get(path).header(header::ACCEPT, accept).body(Body::empty());
         let mut request = built
             .map_err(|error| ApiError::bad_request(format!("cannot request {path:?}: {error}")))?;
+        if !is_dashboard_stream(&RequestInfo::parse(request.method(), request.uri())) {
+            return Err(ApiError::bad_request(format!(
+                "{PATH} serves only watches, logs and the dashboard's streams; request {path:?} \
+                 directly"
+            )));
+        }
         request.headers_mut().extend(self.headers.clone());
         if let Some(peer) = &self.peer {
             request.extensions_mut().insert(Arc::clone(peer));
@@ -189,6 +204,17 @@ impl Sender {
             request.extensions_mut().insert(address);
         }
         Ok(request)
+    }
+}
+
+fn is_dashboard_stream(info: &RequestInfo) -> bool {
+    if !info.is_resource_request {
+        return DASHBOARD_STREAMS.contains(&info.path.as_str());
+    }
+    match info.subresource.as_str() {
+        "" => info.verb == "watch",
+        "log" => info.api_group.is_empty() && info.resource == "pods",
+        _ => false,
     }
 }
 
