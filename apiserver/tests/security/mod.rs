@@ -4,6 +4,7 @@ mod escalation;
 mod gateway;
 mod mesh;
 mod revocation;
+mod slow_motion;
 mod streams;
 
 use std::time::Duration;

@@ -24,6 +24,7 @@ use super::{ApiService, ServerState};
 use crate::admission::Recorder;
 use crate::authz::Attributes;
 use crate::error::ApiError;
+use crate::limits::watches;
 use crate::monitoring::audit::AuditContext;
 use crate::pki::PEER_USER;
 use crate::registry::read_body;
@@ -106,8 +107,10 @@ impl ServerState {
             (None, ..) => return Err(ApiError::no_such_resource()),
 
             (Some(_), "get", "") if is_watch => {
+                let permit = self.registry.watch_limit.acquire_permit(user)?;
                 let steerable = self.may_steer_slow_motion(user).await;
-                return Ok(self.stream_slow_motion(user.clone(), steerable));
+                let response = self.stream_slow_motion(user.clone(), steerable);
+                return Ok(watches::attach_permit(permit, response));
             }
 
             // Report which components are paused, and whether this user may let a paused component
