@@ -45,7 +45,7 @@ const ACCEPTED_VERSIONS: HeaderName =
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Agent {
     pub(super) node: String,
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
     /// Whether the agent runs in the same process as this API server.
     is_in_this_process: bool,
     /// Whether the node runs Kubernetes' kubelet instead of Skiff's agent.

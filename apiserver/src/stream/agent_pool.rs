@@ -6,6 +6,7 @@
 
 use std::error::Error as _;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -38,7 +39,7 @@ impl AgentPool {
         agent: &Agent,
         path: &str,
     ) -> Result<Response<Incoming>, ApiError> {
-        let url = format!("https://{}{path}", agent.node);
+        let url = url_of(&agent.node, agent.address, path);
         let request = Request::get(url).body(Body::empty()).map_err(internal)?;
         self.0.request(request).await.map_err(|error| match error.source() {
             // The connector's error already names the node and the cause.
@@ -47,6 +48,16 @@ impl AgentPool {
             None => agent.unreachable("request", &error),
         })
     }
+}
+
+/// Returns the URL of `path` on a node's agent.
+///
+/// The pool reuses a connection only for URLs with the same user name and host. The user name is
+/// never sent, and contains the node's address. So if another machine takes over the node's name, the
+/// connections to the old machine are not used any more.
+fn url_of(node: &str, address: SocketAddr, path: &str) -> String {
+    let user_name = address.to_string().replace([':', '[', ']'], "-");
+    format!("https://{user_name}@{node}{path}")
 }
 
 #[derive(Clone)]
@@ -76,5 +87,22 @@ impl tower::Service<Uri> for AgentConnector {
         Box::pin(async move {
             connecting.await.map_err(|error| io::Error::other(error.internal_cause().to_owned()))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_address_of_a_node_has_its_own_connections() {
+        let addresses = ["192.0.2.1:10250", "192.0.2.2:10250", "[2001:db8::1]:10250"];
+        let urls: [Uri; 3] = addresses
+            .map(|address| url_of("node-1", address.parse().unwrap(), "/a?b").parse().unwrap());
+        for url in &urls {
+            assert_eq!((url.host(), url.port_u16(), url.path()), (Some("node-1"), None, "/a"));
+            let sharing = urls.iter().filter(|other| other.authority() == url.authority());
+            assert_eq!(sharing.count(), 1, "{url}");
+        }
     }
 }
