@@ -34,6 +34,11 @@ impl Clock {
         time < reading.now || time.as_second() >= reading.expiry_second.load(Ordering::Relaxed)
     }
 
+    /// Returns whether the passing of time alone can change a diagnosis that has used this clock.
+    pub fn will_expire(&self) -> bool {
+        self.has_expired_at(Timestamp::MAX)
+    }
+
     /// Returns whether at least `seconds` have passed since `start`. Returns false if either time
     /// is unknown.
     pub(super) fn has_passed(&self, seconds: i64, start: Option<Timestamp>) -> bool {
@@ -93,9 +98,11 @@ mod tests {
         assert!(clock.has_passed(10, Some(time(90))));
         assert!(!clock.has_passed(10, None) && !clock.is_within(10, None));
         assert!(!clock.has_expired_at(time(1_000_000)));
+        assert!(!clock.will_expire());
 
         assert!(clock.is_within(300, Some(time(90))));
         assert!(!clock.clone().has_passed(10, Some(time(95))));
+        assert!(clock.will_expire());
         assert!(!clock.has_expired_at(time(104)));
         assert!(clock.has_expired_at(time(105)));
     }

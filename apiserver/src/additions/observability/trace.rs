@@ -230,11 +230,12 @@ impl ObjectToTrace {
             }
 
             // Wait until an input of the trace changes. Meanwhile, poll the nodes when a poll is
-            // due.
+            // due. The end of a poll also checks the clock, so a trace that depends on the time needs
+            // polls even if it has no question for any node.
             let was_pending = answers.is_pending;
-            let has_questions = was_pending || wanted != Questions::default();
+            let needs_polls = was_pending || wanted != Questions::default() || clock.will_expire();
             loop {
-                let may_ask = has_questions && pending_answers.is_terminated();
+                let may_ask = needs_polls && pending_answers.is_terminated();
                 tokio::select! {
                     advanced = mirror.apply_next_changes() => break advanced.ok()?,
                     () = sleep_until(next_round_at), if may_ask => {
