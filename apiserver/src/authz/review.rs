@@ -12,8 +12,9 @@ use crate::request::user::{MASTERS, UserInfo};
 
 /// No namespace can have this name, so a review of it lists only the rules that apply everywhere.
 const WHOLE_CLUSTER: &str = "*";
-/// A review of [`WHOLE_CLUSTER`] gets this annotation. It lists the namespaces in which the user
-/// has further rules, separated by commas. So the dashboard need not review every namespace.
+/// Annotation of the response to a SelfSubjectRulesReview of the namespace `*`. It lists the
+/// namespaces in which the user has a RoleBinding, separated by commas. The dashboard reviews only
+/// these namespaces.
 const NAMESPACES_ANNOTATION: &str = "skiff.dev/namespaces";
 
 impl Authorizer {
