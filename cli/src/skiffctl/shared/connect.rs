@@ -350,11 +350,12 @@ impl Session {
             true => "has a certificate that is not trusted",
             false => "does not answer; is it running?",
         };
-        anyhow!(
+        let message = format!(
             "the server {} {problem} ({})",
             server.trim_end_matches('/'),
             if is_connection_refused { "connection refused".into() } else { cause.to_string() }
-        )
+        );
+        super::errors::Unanswered(message).into()
     }
 }
 

@@ -14,6 +14,11 @@ pub(crate) struct FailedOperation(pub(crate) String);
 #[error("{0}")]
 pub(crate) struct Advice(pub(crate) String);
 
+/// A request has got no response from the server. A write may still have taken effect.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Unanswered(pub(crate) String);
+
 /// An error that makes the process exit with a code other than 1. If `message` is empty, nothing is
 /// printed.
 #[derive(Debug, thiserror::Error)]

@@ -93,8 +93,41 @@ impl DashboardProxy {
     }
 }
 
-/// The response to a request that `skiffctl` could not carry out.
+/// The response to a request that `skiffctl` could not carry out. The page has its own sentences for
+/// a lost master and for a refused account, and it recognizes these failures by their status.
 fn explain_failure(error: anyhow::Error) -> Response<Body> {
-    let reason = errors::format_without_error_prefix(&error);
-    response::error(StatusCode::UNPROCESSABLE_ENTITY, &reason)
+    let status = match errors::api_status_of(&error).map(|status| status.code) {
+        Some(401) => StatusCode::UNAUTHORIZED,
+        Some(403) => StatusCode::FORBIDDEN,
+        // The master has no quorum, or could not finish the request in time.
+        Some(503 | 504) => StatusCode::BAD_GATEWAY,
+        None if error.is::<errors::Unanswered>() => StatusCode::BAD_GATEWAY,
+        _ => StatusCode::UNPROCESSABLE_ENTITY,
+    };
+    response::error(status, &errors::format_without_error_prefix(&error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_of_a_failure_tells_its_kind() {
+        let from_server = |code: u16| {
+            let status = kube::core::Status::failure("no", "").with_code(code);
+            anyhow::Error::from(kube::Error::Api(Box::new(status)))
+        };
+        let unanswered = anyhow::Error::from(errors::Unanswered("tls handshake eof".into()));
+        for (error, expected) in [
+            (unanswered.context("cannot save"), StatusCode::BAD_GATEWAY),
+            (from_server(503), StatusCode::BAD_GATEWAY),
+            (from_server(401), StatusCode::UNAUTHORIZED),
+            (from_server(403), StatusCode::FORBIDDEN),
+            (from_server(500), StatusCode::UNPROCESSABLE_ENTITY),
+            (anyhow::anyhow!("line 3 is wrong"), StatusCode::UNPROCESSABLE_ENTITY),
+        ] {
+            let description = format!("{error:#}");
+            assert_eq!(explain_failure(error).status(), expected, "{description}");
+        }
+    }
 }
