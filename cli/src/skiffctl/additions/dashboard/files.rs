@@ -21,7 +21,7 @@ const PROXY_FILE_TEXT: &str = "export const hasSkiffctl = true;\n";
 pub(super) fn name_in(path: &str) -> Option<&str> {
     let name = path.strip_prefix("/ui/")?;
     let name = if name.is_empty() { "index.html" } else { name };
-    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let is_letter = |byte: u8| byte.is_ascii_lowercase();
     let is_word = |word: &str| !word.is_empty() && word.bytes().all(is_letter);
     name.split('.').all(is_word).then_some(name)
 }
@@ -61,7 +61,7 @@ mod tests {
     fn a_name_stays_in_its_directory() {
         for (path, expected) in [
             ("/ui/", Some("index.html")),
-            ("/ui/new-view2.js", Some("new-view2.js")),
+            ("/ui/main.js", Some("main.js")),
             ("/ui/..", None),
             ("/ui/../api", None),
             ("/ui//etc", None),
@@ -69,6 +69,14 @@ mod tests {
             ("/api", None),
         ] {
             assert_eq!(name_in(path), expected, "{path}");
+        }
+    }
+
+    /// The `skiffctl` of the last release loads the master's page by the same rule.
+    #[test]
+    fn the_name_of_each_file_has_only_lower_case_letters() {
+        for (name, _) in page::FILES {
+            assert_eq!(name_in(&format!("/ui/{name}")), Some(*name));
         }
     }
 

@@ -7,7 +7,6 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use anyhow::bail;
 use futures::FutureExt;
 use http::request::Parts;
 use http::{HeaderName, Request, Response, StatusCode, header};
@@ -21,7 +20,7 @@ use crate::skiffctl::args::DryRun;
 use crate::skiffctl::shared::connect::Session;
 
 /// The path of the page's WebSocket. The probe is a plain GET request for this path.
-const STREAMS_PATH: &str = "/skiff/streams";
+pub(super) const STREAMS_PATH: &str = "/skiff/streams";
 /// If a probe takes longer than this, the client's connections count as dead.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Buffer size for each direction of a WebSocket.
@@ -41,26 +40,8 @@ const FORWARDED_HEADERS: [HeaderName; 6] = [
 pub(super) struct Upstream(RefCell<Session>);
 
 impl Upstream {
-    /// Fails unless the API server answers, and can serve this version of the page.
-    pub(super) async fn connect(session: &Session) -> anyhow::Result<Self> {
-        let probe = Request::get(STREAMS_PATH).body(Vec::new())?;
-        let Err(error) = session.send_raw_request(probe).await else {
-            let session = session.new_session_with_same_client("", DryRun::None);
-            return Ok(Self(RefCell::new(session)));
-        };
-        // A master that does not know the path has no role that allows it either.
-        let may_be_older = matches!(
-            error.downcast_ref::<kube::Error>(),
-            Some(kube::Error::Api(status)) if matches!(status.code, 403 | 404)
-        );
-        if may_be_older {
-            bail!(
-                "cannot load the dashboard, because the master is older than this skiffctl or does \
-                 not let you get {STREAMS_PATH}; upgrade the master, or ask for the ClusterRole \
-                 skiff:dashboard"
-            );
-        }
-        Err(error.context("cannot load the dashboard"))
+    pub(super) fn new(session: &Session) -> Self {
+        Self(RefCell::new(session.new_session_with_same_client("", DryRun::None)))
     }
 
     /// Returns a session that uses the current client.

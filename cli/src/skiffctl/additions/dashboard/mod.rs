@@ -29,15 +29,17 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use futures::FutureExt;
+use http::Request;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::published;
-use crate::skiffctl::shared::connect::Session;
+use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::percent_encode;
+use crate::skiffctl::shared::errors;
 use forward::Upstream;
 use guard::AccessCheck;
-use serve::DashboardProxy;
+use serve::{DashboardProxy, Role};
 
 /// The name that the dashboard uses as its user agent and as its field manager.
 const FIELD_MANAGER: &str = "skiff-dashboard";
@@ -57,14 +59,15 @@ pub(crate) struct DashboardArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: DashboardArgs) -> anyhow::Result<()> {
-    let upstream = Upstream::connect(session).await?;
+    let role = choose_role(session).await.context("cannot load the dashboard")?;
     let listener = published::listen("127.0.0.1", args.port)
         .and_then(TcpListener::from_std)
         .with_context(|| format!("cannot listen on 127.0.0.1:{}; try another --port", args.port))?;
     published::warn_if_unpublished(args.port);
     let proxy = Rc::new(DashboardProxy {
         cluster_name: name::cluster_name_and_server(session).await,
-        upstream,
+        role,
+        upstream: Upstream::new(session),
         ports: ports::ForwardedPorts::default(),
         guard: AccessCheck::new()?,
         page_dir: args.page_dir,
@@ -101,6 +104,22 @@ pub(crate) async fn run(session: &Session, args: DashboardArgs) -> anyhow::Resul
         }
     };
     tokio::task::LocalSet::new().run_until(serve).await
+}
+
+/// Finds out whether the master can serve the streams that this program's page needs.
+async fn choose_role(session: &Session) -> anyhow::Result<Role> {
+    let probe = Request::get(forward::STREAMS_PATH).body(Vec::new())?;
+    let Err(error) = session.send_raw_request(probe).await else { return Ok(Role::OwnPage) };
+    // A master that does not know the path has no role that allows it either.
+    if !errors::is_not_found(&error) && !errors::is_forbidden_or_unsupported(&error) {
+        return Err(error);
+    }
+    session.send_raw_request(Request::get("/ui/").body(Vec::new())?).await?;
+    warn(
+        "the master is older than this skiffctl, so the dashboard lacks Undo, Roll back and Open \
+         until you upgrade the master",
+    );
+    Ok(Role::PlainProxy)
 }
 
 async fn accept_with_retry(listener: &TcpListener) -> TcpStream {

@@ -20,8 +20,18 @@ use crate::skiffctl::shared::errors;
 /// The maximum size of a request body. It is large, because a body may contain many manifests.
 const MAX_BODY_BYTES: usize = 32 << 20;
 
+/// What the proxy does besides checking the token.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Role {
+    /// It serves its own page, and does that page's actions.
+    OwnPage,
+    /// It forwards all requests, as `kubectl proxy` does. So the browser gets the master's page.
+    PlainProxy,
+}
+
 /// The local proxy between the browser and the API server.
 pub(super) struct DashboardProxy {
+    pub(super) role: Role,
     pub(super) cluster_name: serde_json::Value,
     pub(super) upstream: Upstream,
     pub(super) ports: ForwardedPorts,
@@ -54,7 +64,9 @@ impl DashboardProxy {
         if let Err((status, reason)) = self.guard.authorize_request(&parts) {
             return response::error(status, reason);
         }
-        if parts.method == Method::GET
+        let has_own_page = self.role == Role::OwnPage;
+        if has_own_page
+            && parts.method == Method::GET
             && let Some(name) = files::name_in(parts.uri.path())
         {
             return files::serve(name, self.page_dir.as_deref());
@@ -69,7 +81,7 @@ impl DashboardProxy {
             return response::error(StatusCode::PAYLOAD_TOO_LARGE, &reason);
         };
         let content = Vec::from(content.to_bytes());
-        if parts.method == Method::POST && parts.uri.path() == "/skiffctl" {
+        if has_own_page && parts.method == Method::POST && parts.uri.path() == "/skiffctl" {
             // Run the action in a separate task, so that an apply continues if the user closes the
             // browser tab.
             let action = tokio::task::spawn_local(Rc::clone(self).run_action(content));
