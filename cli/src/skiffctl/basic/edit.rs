@@ -64,7 +64,7 @@ pub(crate) async fn run(session: &Session, args: EditArgs) -> anyhow::Result<()>
     // The temporary file is readable only by the user, because it may contain Secrets.
     let suffix = format!(".{}", args.output);
     let file = tempfile::Builder::new().prefix("skiffctl-edit-").suffix(&suffix).tempfile()?;
-    let edited = edit_until_accepted(session, &args, &originals, file.path()).await;
+    let edited = edit_until_accepted(session, &args, &mut originals, file.path()).await;
     // If the edit failed, keep the file, so that the user does not have to type the changes again.
     edited.map_err(|error| match file.keep() {
         Ok((_, path)) => {
@@ -80,7 +80,7 @@ pub(crate) async fn run(session: &Session, args: EditArgs) -> anyhow::Result<()>
 async fn edit_until_accepted(
     session: &Session,
     args: &EditArgs,
-    originals: &[FoundObject],
+    originals: &mut [FoundObject],
     path: &Path,
 ) -> anyhow::Result<()> {
     let report = ResultPrinter::new(&WriteObjectArgs::default())?;
@@ -102,10 +102,7 @@ async fn edit_until_accepted(
             }
             bail!("edit cancelled, no valid changes were saved");
         }
-        let sent = match manifest::parse(&after) {
-            Ok(objects) => send_edited_objects(session, args, originals, objects, &report).await,
-            Err(error) => Err(error),
-        };
+        let sent = send_edited_objects(session, args, originals, &after, &report).await;
         let Err(error) = sent else { return Ok(()) };
         // Without a terminal, do not reopen the editor, because a script would repeat the same
         // mistake forever.
@@ -159,23 +156,26 @@ fn open_editor(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Saves the objects of the edited `text`. Each saved object replaces its original, so that the next
+/// attempt does not mistake the saved change for the change of another client.
 async fn send_edited_objects(
     session: &Session,
     args: &EditArgs,
-    originals: &[FoundObject],
-    objects: Vec<Value>,
+    originals: &mut [FoundObject],
+    text: &str,
     report: &ResultPrinter,
 ) -> anyhow::Result<()> {
+    skiff_yaml::reject_repeated_keys(text)?;
     let write_args =
         WriteObjectArgs { field_manager: args.field_manager.clone(), ..WriteObjectArgs::default() };
-    for after in objects {
-        let has_same_identity = |original: &&FoundObject| {
+    for after in manifest::parse(text)? {
+        let has_same_identity = |original: &&mut FoundObject| {
             ["kind", "apiVersion"].iter().all(|key| original.object[*key] == after[*key])
                 && ["name", "namespace"]
                     .iter()
                     .all(|key| original.object["metadata"][*key] == after["metadata"][*key])
         };
-        let Some(original) = originals.iter().find(has_same_identity) else {
+        let Some(original) = originals.iter_mut().find(has_same_identity) else {
             bail!("the apiVersion, kind, name and namespace of an object cannot be edited");
         };
         let mut before = original.object.clone();
@@ -185,11 +185,12 @@ async fn send_edited_objects(
             println!("{} skipped", original.type_and_name());
             continue;
         }
-        let path = original.subresource_path(args.subresource.as_deref());
+        let subresource = args.subresource.as_deref();
         let query = write::field_manager_query(&write_args, "edit")
             + "&fieldValidation="
             + args.validate.field_validation();
-        let edited = write::save_edit(session, original, &after, &path, &query).await?;
+        let edited = write::save_edit(session, original, subresource, &after, &query).await?;
+        original.object = after;
         report.print_result(&original.kind, edited, "edited")?;
     }
     Ok(())

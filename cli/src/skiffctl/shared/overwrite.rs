@@ -52,11 +52,12 @@ pub(crate) struct Conflict {
 /// what the result overwrites. `shape` describes the fields of a built-in kind.
 pub(crate) fn merge_edit(
     original: &FoundObject,
+    subresource: Option<&str>,
     edited: &Value,
     live: &Value,
     shape: Option<&'static Struct>,
 ) -> (Value, Overwrites) {
-    let ours = as_the_server_would_store(original, edited);
+    let ours = as_the_server_would_store(original, subresource, edited);
     let versions = Versions { original: &original.object, ours: &ours, theirs: live };
     let shape = shape.map_or(Shape::Any, Shape::Struct);
     let mut merger = Merger::default();
@@ -69,7 +70,11 @@ pub(crate) fn merge_edit(
 }
 
 /// Brings an edited object into the form of a stored object, so that the two can be compared.
-fn as_the_server_would_store(original: &FoundObject, edited: &Value) -> Value {
+fn as_the_server_would_store(
+    original: &FoundObject,
+    subresource: Option<&str>,
+    edited: &Value,
+) -> Value {
     let mut ours = edited.clone();
     let original_metadata = field_of(&original.object, "metadata");
     for name in SERVER_METADATA_FIELDS {
@@ -78,9 +83,9 @@ fn as_the_server_would_store(original: &FoundObject, edited: &Value) -> Value {
     if let Some(metadata) = ours.place(&["metadata"]).as_object_mut() {
         metadata.retain(|_, value| !value.is_null());
     }
-    // If the status is a subresource, leaving it out of the text does not delete it.
+    // If the status is a subresource, the server ignores it in a write of the object or its scale.
     if original.kind.subresources.iter().any(|name| name == "status")
-        && field_of(edited, "status").is_null()
+        && matches!(subresource, None | Some("scale"))
         && let Some(status) = original.object.get("status")
     {
         ours.put(&["status"], status.clone());
@@ -325,7 +330,8 @@ mod tests {
         let shape = Outline::find_kind("", "v1", kind).and_then(Outline::shape);
         let stand_in = || Kind::built_in("v1", "ConfigMap");
         let kind = Kind::built_in("v1", kind).or_else(stand_in).unwrap();
-        merge_edit(&FoundObject { kind, namespace: "shop".into(), object }, &ours, &theirs, shape)
+        let original = FoundObject { kind, namespace: "shop".into(), object };
+        merge_edit(&original, None, &ours, &theirs, shape)
     }
 
     fn object_from(fields: &str) -> Value {
@@ -427,7 +433,9 @@ mod tests {
     fn the_fields_of_the_server_never_conflict() {
         let live = "metadata: {uid: u, resourceVersion: '2'}, status: {phase: Running}";
         let original = "metadata: {uid: u, resourceVersion: '1'}, status: {phase: Pending}";
-        check("Pod", [original, "", live], live, &[]);
+        for ours in ["", "status: {phase: Failed}"] {
+            check("Pod", [original, ours, live], live, &[]);
+        }
     }
 
     #[test]

@@ -150,14 +150,13 @@ pub(crate) async fn update(
     if write.dry_run == DryRun::Client || patch == json!({}) {
         return Ok(after.clone());
     }
-    let path = found.path();
     let query = field_manager_query(write, verb);
     // If two items of a list have the same merge key, such as the same `name`, the patch has to
     // replace the whole list. That could overwrite a change by another client.
     if replaces_list(&patch) {
-        return save_edit(session, found, after, &path, &query).await;
+        return save_edit(session, found, None, after, &query).await;
     }
-    session.patch(&format!("{path}{query}"), content_type, &patch).await
+    session.patch(&format!("{}{query}", found.path()), content_type, &patch).await
 }
 
 /// The result of [`try_save_edit`].
@@ -168,19 +167,21 @@ pub(crate) enum EditOutcome {
     WouldOverwrite(Overwrites),
 }
 
-/// Merges the change from `original` to `edited` into the object at `path`, unless that overwrites
-/// more than the user has `accepted`. `query` has the options of the write request.
+/// Merges the change from `original` to `edited` into the object or its `subresource`, unless that
+/// overwrites more than the user has `accepted`. `query` has the options of the write request.
 pub(crate) async fn try_save_edit(
     session: &Session,
     original: &FoundObject,
+    subresource: Option<&str>,
     edited: &Value,
-    path: &str,
     query: &str,
     accepted: &Overwrites,
 ) -> anyhow::Result<EditOutcome> {
+    let path = original.subresource_path(subresource);
+    let shape = shape_of(&original.kind);
     for _ in 0..MAX_WRITE_ATTEMPTS {
-        let live = session.get(path).await?;
-        let (merged, overwrites) = merge_edit(original, edited, &live, shape_of(&original.kind));
+        let live = session.get(&path).await?;
+        let (merged, overwrites) = merge_edit(original, subresource, edited, &live, shape);
         if !overwrites.are_covered_by(accepted) {
             return Ok(EditOutcome::WouldOverwrite(overwrites));
         }
@@ -204,12 +205,13 @@ pub(crate) async fn try_save_edit(
 pub(crate) async fn save_edit(
     session: &Session,
     original: &FoundObject,
+    subresource: Option<&str>,
     edited: &Value,
-    path: &str,
     query: &str,
 ) -> anyhow::Result<Value> {
     let nothing = Overwrites::default();
-    let overwrites = match try_save_edit(session, original, edited, path, query, &nothing).await? {
+    let outcome = try_save_edit(session, original, subresource, edited, query, &nothing).await?;
+    let overwrites = match outcome {
         EditOutcome::Saved { object, .. } => return Ok(object),
         EditOutcome::WouldOverwrite(overwrites) => overwrites,
     };

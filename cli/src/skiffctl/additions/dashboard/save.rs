@@ -25,9 +25,8 @@ pub(super) async fn save_edited_object(
     accepted: &Overwrites,
 ) -> anyhow::Result<Value> {
     let edited = parse_edited_object(original, text)?;
-    let path = original.path();
     let query = format!("?fieldManager={FIELD_MANAGER}&fieldValidation=Strict");
-    match write::try_save_edit(session, original, &edited, &path, &query, accepted).await? {
+    match write::try_save_edit(session, original, None, &edited, &query, accepted).await? {
         EditOutcome::Saved { object, changed } => {
             let text = skiff_yaml::write(&object)?;
             Ok(json!({"text": text, "changed": changed, "warnings": session.take_warnings()}))
