@@ -24,7 +24,7 @@ use crate::skiffctl::shared::{errors, manifest, request};
 const MAX_CLIENT_SIDE_APPLY_BYTES: usize = 128 << 10;
 
 /// Applies each object in `text`, and returns a list with the result for each object. A failure
-/// does not stop the remaining objects.
+/// does not stop the remaining objects, unless the server no longer answers.
 pub(super) async fn apply_manifests(
     session: &Session,
     text: &str,
@@ -54,6 +54,7 @@ pub(super) async fn apply_manifests(
                     pending.push(desired);
                 }
             }
+            Err(error) if error.is::<errors::Unanswered>() => return Err(error),
             Err(error) => {
                 if errors::is_not_found(&error) {
                     result.waits_for = find_prerequisite(&pending, &desired, &session.namespace);
