@@ -147,6 +147,9 @@ async fn a_watch_ends_with_its_token_or_its_permission() {
         let token = token_of_pod(&server).await;
         let client = tls_client(&server, Some(&token));
         let watch = open_stream(&client, &format!("{SECRETS}?watch=1")).await;
+        let dashboard = open_stream(&client, "/skiff/picture").await;
+        let trace = "/skiff/trace?kind=Pod&namespace=default&name=p&watch=true";
+        let trace = open_stream(&client, trace).await;
         let claims = server.server.pki().service_account().verify(&token).unwrap();
         let delete = async |path: &str| {
             server.delete(path, json!({"gracePeriodSeconds": 0})).await.expect(200);
@@ -160,7 +163,9 @@ async fn a_watch_ends_with_its_token_or_its_permission() {
             "user" => revoke(&admin, Target::User(claims["sub"].as_str().unwrap().into())).await,
             _ => revoke(&admin, Target::User("system:node:n1".into())).await,
         }
-        assert_ends(loss, watch).await;
+        for stream in [watch, dashboard, trace] {
+            assert_ends(loss, stream).await;
+        }
         assert_eq!(refusal_code(get_text(&client, SECRETS).await), code, "{loss}");
         if matches!(loss, "token" | "user" | "node") {
             let renewed = tls_client(&server, Some(&token_of_pod(&server).await));

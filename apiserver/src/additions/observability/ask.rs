@@ -24,6 +24,7 @@ use skiff_observability::trace::{
 use skiff_observability::traffic::{Report, Reports, Revisions};
 use tokio::time::timeout;
 
+use super::permissions::Permission;
 use super::shared::PodQueryBatches;
 use super::{TraceAndDashboardService, TraceOrDashboardRequest, logs};
 use crate::registry::ObjectRegistry;
@@ -343,13 +344,16 @@ impl<'a> DiagnosticDataFetcher<'a> {
 
     async fn may_list(self, kind: Kind, namespace: &str) -> bool {
         let Some(user) = self.user else { return false };
-        self.state.authorize(user, "list", kind, "", namespace).await.is_ok()
+        Permission::on_kind("list", kind, namespace).check(&self.state.registry, user).await.is_ok()
     }
 
     /// Returns whether the user may get a subresource of the pods in a namespace, such as `log`.
-    pub(super) async fn may_get_of_pods(self, subresource: &str, namespace: &str) -> bool {
+    pub(super) async fn may_get_of_pods(self, subresource: &'static str, namespace: &str) -> bool {
         let Some(user) = self.user else { return false };
-        self.state.authorize(user, "get", Kind::Pod, subresource, namespace).await.is_ok()
+        Permission::to_get_from_pods(subresource, namespace)
+            .check(&self.state.registry, user)
+            .await
+            .is_ok()
     }
 
     pub(super) fn read_stored_object(

@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
+use super::permissions::Permission;
 use super::{TraceAndDashboardService, TraceOrDashboardRequest};
 use crate::error::{ApiError, internal};
 use crate::request::response::ok_json_response;
@@ -91,10 +92,8 @@ pub(super) async fn serve_stats(
 pub(super) async fn serve_tap(
     request: TraceOrDashboardRequest<'_>,
 ) -> Result<Response<Body>, ApiError> {
-    request
-        .state
-        .authorize(request.user, "get", Kind::Pod, "tap", &request.query_parameter("namespace"))
-        .await?;
+    let namespace = request.query_parameter("namespace");
+    request.require(Permission::to_get_from_pods("tap", &namespace)).await?;
     mesh_proxy_pods(request.state)?;
     let permit = request.acquire_concurrency_permit(true, 1).await?;
     let query = MeshProxyQuery::new(request, "/tap?")?;

@@ -8,6 +8,7 @@
 //! while nobody is observing. The module `places` limits the number and the size of these copies.
 
 mod mirror;
+mod permissions;
 mod places;
 mod reader;
 
@@ -36,7 +37,6 @@ use skiff_panics::{Work, guard, spawn_blocking};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::additions::scheduling::SchedulingExplainer;
-use crate::authz::Attributes;
 use crate::error::{ApiError, internal};
 use crate::pki::Pki;
 use crate::registry::ObjectRegistry;
@@ -44,6 +44,7 @@ use crate::request::info::param;
 use crate::request::response::json_response;
 use crate::request::user::UserInfo;
 use crate::stored::object_keys;
+use permissions::{Permission, UsedPermissions};
 use places::{TraceAndDashboardLimiter, TraceOrDashboardPermit};
 use shared::SharedAgentQueries;
 
@@ -90,18 +91,6 @@ impl TraceAndDashboardService {
         }
     }
 
-    async fn authorize(
-        &self,
-        user: &UserInfo,
-        verb: &str,
-        kind: Kind,
-        subresource: &str,
-        namespace: &str,
-    ) -> Result<(), ApiError> {
-        let attributes = authorization_attributes(user, verb, kind, namespace);
-        self.registry.authorizer.require(&Attributes { subresource, ..attributes }).await
-    }
-
     /// Handles an authorized GET request. Returns `None` if the path does not belong to this
     /// module. `client` creates an API client that acts as `user`.
     pub(crate) async fn handle_request(
@@ -111,7 +100,8 @@ impl TraceAndDashboardService {
         path: &str,
         query: &str,
     ) -> Option<Result<Response<Body>, ApiError>> {
-        let request = TraceOrDashboardRequest { state: self, user, query };
+        let used_permissions = &UsedPermissions::default();
+        let request = TraceOrDashboardRequest { state: self, user, query, used_permissions };
         Some(match path {
             "/skiff/trace" => trace::serve_trace(request, client()).await,
             "/skiff/socket" => Box::pin(sockets::serve_whether_pod_listens(request)).await,
@@ -135,11 +125,19 @@ struct TraceOrDashboardRequest<'a> {
     state: &'a Arc<TraceAndDashboardService>,
     user: &'a UserInfo,
     query: &'a str,
+    used_permissions: &'a UsedPermissions,
 }
 
 impl TraceOrDashboardRequest<'_> {
     fn query_parameter(&self, name: &str) -> String {
         param(self.query, name).unwrap_or_default()
+    }
+
+    /// Fails unless the user has this permission. If the user loses it later, the stream ends.
+    async fn require(&self, permission: Permission) -> Result<(), ApiError> {
+        permission.check(&self.state.registry, self.user).await?;
+        self.used_permissions.add(permission);
+        Ok(())
     }
 
     /// Fails unless the user may list the objects of this kind. If `watch` is true, the user must
@@ -151,7 +149,7 @@ impl TraceOrDashboardRequest<'_> {
         watch: bool,
     ) -> Result<(), ApiError> {
         for verb in std::iter::once("list").chain(watch.then_some("watch")) {
-            self.state.authorize(self.user, verb, kind, "", namespace).await?;
+            self.require(Permission::on_kind(verb, kind, namespace)).await?;
         }
         Ok(())
     }
@@ -166,12 +164,9 @@ impl TraceOrDashboardRequest<'_> {
         is_stream: bool,
         weight: usize,
     ) -> Result<Option<TraceOrDashboardPermit>, ApiError> {
-        let everything = Attributes {
-            group: "*",
-            resource: "*",
-            ..authorization_attributes(self.user, "*", Kind::Pod, "")
-        };
-        if self.state.registry.authorizer.require(&everything).await.is_ok() {
+        let everything =
+            Permission { group: "*", resource: "*", ..Permission::on_kind("*", Kind::Pod, "") };
+        if everything.check(&self.state.registry, self.user).await.is_ok() {
             return Ok(None);
         }
         let limiter =
@@ -180,7 +175,7 @@ impl TraceOrDashboardRequest<'_> {
     }
 
     /// Returns a response that streams the lines that `produce` sends, until the client
-    /// disconnects.
+    /// disconnects or loses a permission.
     fn respond_with_lines(
         &self,
         produce: impl FnOnce(mpsc::Sender<String>) -> BoxFuture<'static, Option<()>>,
@@ -190,13 +185,16 @@ impl TraceOrDashboardRequest<'_> {
         // of the cluster.
         let (lines_tx, mut lines_rx) = mpsc::channel(1);
         let work = produce(lines_tx.clone());
-        let closing = self.state.registry.closing.clone();
+        let registry = Arc::clone(&self.state.registry);
+        let user = self.user.clone();
+        let used_permissions = self.used_permissions.clone();
         let name = || "a stream of observations".to_owned();
         tokio::spawn(guard(Work::Request, name, async move {
             tokio::select! {
                 _ = tokio::time::timeout(STREAM_LIFETIME, work) => {}
                 () = lines_tx.closed() => {}
-                () = closing.cancelled() => {}
+                () = used_permissions.wait_until_one_is_lost(&registry, &user) => {}
+                () = registry.closing.cancelled() => {}
             }
         }));
         let lines = futures::stream::poll_fn(move |context| {
@@ -205,28 +203,6 @@ impl TraceOrDashboardRequest<'_> {
                 .map(|line| line.map(|line| Ok::<_, Infallible>(line + "\n")))
         });
         json_response(StatusCode::OK, Body::from_stream(lines))
-    }
-}
-
-/// Returns the authorization attributes for accessing all objects of a kind in a namespace.
-fn authorization_attributes<'a>(
-    user: &'a UserInfo,
-    verb: &'a str,
-    kind: Kind,
-    namespace: &'a str,
-) -> Attributes<'a> {
-    Attributes {
-        user,
-        verb,
-        group: kind.group(),
-        version: "v1",
-        resource: kind.plural(),
-        subresource: "",
-        namespace: if kind.is_namespaced() { namespace } else { "" },
-        name: "",
-        node: "",
-        path: "",
-        resource_request: true,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Lets a trace read whole objects from the store when it needs them for its advice.
 //!
-//! The user's permissions are checked once, when the trace begins. The objects are read later, and
+//! The user's permissions are checked when the trace begins. The objects are read later, and
 //! only if the trace finds a mistake.
 
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use skiff_observability::reader::{
 };
 use skiff_store::StoreError;
 
+use super::TraceOrDashboardRequest;
 use super::mirror::{ObjectSelection, WatchedObjectCache};
-use super::{TraceOrDashboardRequest, authorization_attributes};
-use crate::authz::Attributes;
+use super::permissions::Permission;
 use crate::registry::ObjectRegistry;
 use crate::stored::object_keys;
 
@@ -47,12 +47,12 @@ impl StoreReader {
         let scopes = [(CLUSTER_RESOURCES, ""), (NAMESPACED_RESOURCES, &*selection.namespace)];
         for (resources, namespace) in scopes {
             for resource in resources {
-                let attributes = Attributes {
+                let permission = Permission {
                     group: resource.group,
                     resource: resource.plural,
-                    ..authorization_attributes(request.user, "list", Kind::Pod, namespace)
+                    ..Permission::on_kind("list", Kind::Pod, namespace)
                 };
-                if registry.authorizer.require(&attributes).await.is_ok() {
+                if request.require(permission).await.is_ok() {
                     permitted.push((*resource, namespace.to_owned()));
                 }
             }

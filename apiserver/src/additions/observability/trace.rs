@@ -23,6 +23,7 @@ use super::ask::DiagnosticDataFetcher;
 use super::calls::CallFollower;
 use super::logs::LogReadSchedule;
 use super::mirror::{ObjectSelection, REPLAYED_REVISIONS, WatchedObjectCache};
+use super::permissions::{Permission, UsedPermissions};
 use super::reader::StoreReader;
 use super::{TraceAndDashboardService, TraceOrDashboardRequest};
 use crate::error::ApiError;
@@ -60,11 +61,8 @@ pub(super) async fn serve_trace(
         .await?;
     let max_pods =
         request.query_parameter("pods").parse().unwrap_or(DEFAULT_PODS).clamp(1, MAX_PODS);
-    let may_explain = request
-        .state
-        .authorize(request.user, "get", Kind::Pod, "scheduling", &key.namespace)
-        .await
-        .is_ok();
+    let may_explain =
+        request.require(Permission::to_get_from_pods("scheduling", &key.namespace)).await.is_ok();
     let subject = ObjectToTrace { key, max_pods, may_explain };
     let reader = StoreReader::for_trace(request, &selection).await;
     let mut mirror =
@@ -74,8 +72,11 @@ pub(super) async fn serve_trace(
     if watch {
         let state = Arc::clone(request.state);
         let user = request.user.clone();
+        let used_permissions = request.used_permissions.clone();
         return Ok(request.respond_with_lines(|lines_tx| {
-            subject.stream_trace_updates(state, user, client, mirror, lines_tx).boxed()
+            subject
+                .stream_trace_updates(state, user, used_permissions, client, mirror, lines_tx)
+                .boxed()
         }));
     }
     let fact_collector = DiagnosticDataFetcher::for_request(request).with_logs(&client);
@@ -161,6 +162,7 @@ impl ObjectToTrace {
         self,
         state: Arc<TraceAndDashboardService>,
         user: UserInfo,
+        used_permissions: UsedPermissions,
         client: Client,
         mut mirror: WatchedObjectCache,
         lines_tx: mpsc::Sender<String>,
@@ -178,7 +180,9 @@ impl ObjectToTrace {
         let mut schedule = LogReadSchedule::default();
         let mut log_sources_in_flight = LogSources::new();
         let mut log_sources_read = LogSources::new();
-        let request = TraceOrDashboardRequest { state: &state, user: &user, query: "" };
+        let used_permissions = &used_permissions;
+        let request =
+            TraceOrDashboardRequest { state: &state, user: &user, query: "", used_permissions };
         let mut follower = CallFollower::default();
         let mut polled_call_questions = CallQuestions::default();
         loop {
