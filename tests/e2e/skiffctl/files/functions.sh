@@ -39,6 +39,13 @@ edit_during() {
         KUBE_EDITOR="$CLIENT $1 && sed -i s/twice/edited/" k edit deploy front
 }
 
+# edit_twice OBJECTS FIRST SECOND: edits in a terminal with one script of sed, and with another
+# when the editor opens again.
+edit_twice() {
+    KUBE_EDITOR="[ -e $T/again ] && change='$3' || change='$2'; touch $T/again; sed -i \"\$change\"" \
+        timeout "$LONG" script -qec "$CLIENT edit $1" /dev/null
+}
+
 # allow VERBS: gives the user tester these rights on ConfigMaps, until `end CODE`.
 allow() {
     k create role tester --verb="$1" --resource=configmaps &&
