@@ -18,6 +18,7 @@ const APPLY = { method: "PATCH", type: "application/apply-patch+yaml" };
 const WAY_OUT = "With `skiffctl dashboard`, this page also takes JSON, lists and old versions.";
 /** The server's words for a repeated key. The line is that of the key's value. */
 const REPEATED_KEY = /line (\d+): key "(.*)" already set in map/;
+const METADATA = /^metadata:(.*(\n([ #].*)?)*)/m;
 /** The kinds whose objects other objects may need. */
 const PREREQUISITES = ["Namespace", "CustomResourceDefinition"];
 
@@ -75,11 +76,27 @@ export async function applyDirectly({ text, namespace: chosen, dryRun }) {
 /** @param {string} path @param {string} body @param {boolean} dryRun @returns {Promise<?Failure>} */
 async function tryApply(path, body, dryRun) {
   try {
-    await writeStrictly(path, `${MANAGER}&force=true${dryRun ? "&dryRun=All" : ""}`, { ...APPLY, body });
+    const text = (await exists(path)) ? body : withoutIdentity(body);
+    await writeStrictly(path, `${MANAGER}&force=true${dryRun ? "&dryRun=All" : ""}`, { ...APPLY, body: text });
     return null;
   } catch (error) {
     return /** @type {Failure} */ (error);
   }
+}
+
+/** An account may be allowed to write an object but not to read it. @param {string} path */
+const exists = (path) =>
+  request(path).then(
+    () => true,
+    (error) => error.code !== 404,
+  );
+
+/**
+ * Turns the uid and the resourceVersion of an exported object into comments, so that the server can create it again.
+ * @param {string} body
+ */
+function withoutIdentity(body) {
+  return body.replace(METADATA, (metadata) => metadata.replace(/^(?= {2}(uid|resourceVersion): )/gm, "#"));
 }
 
 /** @param {Manifest} manifest @returns {Failure} */
@@ -111,31 +128,7 @@ async function writeStrictly(path, query, options) {
     return await request(`${path}?${query}&fieldValidation=Strict`, options);
   } catch (error) {
     const { message } = /** @type {Failure} */ (error);
-    if (!REPEATED_KEY.test(message)) throw error;
-    // The server also calls a key repeated if it overrides an entry of a merge (`<<`), which is intended.
-    const complaint = await findComplaintWithoutMerges(path, options.body);
-    if (REPEATED_KEY.test(complaint)) throw repeatedKeyError(complaint, options.body);
-    if (message.includes("unknown field")) throw error;
-    return request(`${path}?${query}&fieldValidation=Ignore`, options);
-  }
-}
-
-/**
- * Lets the server parse a text in which the merge keys are ordinary keys, and returns its error. The text gets a
- * wrong `apiVersion` key, so the server refuses it directly after the search for repeated keys.
- * @param {string} path @param {string} text
- */
-async function findComplaintWithoutMerges(path, text) {
-  const withoutMerges = text.replaceAll("<<", (_, offset) => `merge${offset}`);
-  // With the marker, the server reads JSON as YAML too, and reports lines.
-  const body = withoutMerges.replaceAll("apiVersion", "apiVersion-").replace(/^(?=\s*\{)/, "--- ");
-  try {
-    await request(`${path}?${MANAGER}&dryRun=All&fieldValidation=Strict`, { ...APPLY, body });
-    return "";
-  } catch (error) {
-    const { code, message } = /** @type {Failure} */ (error);
-    if (code !== 400) throw error;
-    return message.replaceAll("apiVersion-", "apiVersion");
+    throw REPEATED_KEY.test(message) ? repeatedKeyError(message, options.body) : error;
   }
 }
 
@@ -144,11 +137,15 @@ function repeatedKeyError(complaint, text) {
   const [, valueLine, key] = complaint.match(REPEATED_KEY) ?? [];
   const lines = text.split("\n", Number(valueLine));
   const keyLine = lines.findLastIndex((line) => line.replaceAll(/["']/g, "").includes(`${key}:`)) + 1;
+  return new Error(`line ${keyLine || valueLine}: key "${key}" is repeated; ${suggestFix(text)}`);
+}
+
+/** @param {string} text A text with a repeated key. */
+function suggestFix(text) {
   const hasTwoManifests = (text.match(/^kind:/gm) ?? []).length > 1;
-  const fix = hasTwoManifests
-    ? "put a line with --- between two manifests"
-    : "remove one of the two, or join their values";
-  return new Error(`line ${keyLine || valueLine}: key "${key}" is repeated; ${fix}`);
+  if (hasTwoManifests) return "put a line with --- between two manifests";
+  const fix = "remove one of the two, or join their values";
+  return text.includes("<<:") ? `${fix}. To override a key of a merge (<<), use \`skiffctl dashboard\`.` : fix;
 }
 
 /**
@@ -170,7 +167,7 @@ function splitDocuments(text) {
 function identify(body) {
   const apiVersion = findValue(body, "^apiVersion");
   const kind = findValue(body, "^kind");
-  const metadata = body.match(/^metadata:(.*(\n([ #].*)?)*)/m)?.[1] ?? "";
+  const metadata = body.match(METADATA)?.[1] ?? "";
   const indent = metadata.match(/\n( +)\w/)?.[1];
   const keyStart = metadata.trimStart().startsWith("{") ? "[{,] *" : `^${indent}`;
   const name = findValue(metadata, `${keyStart}name`);
