@@ -1,7 +1,7 @@
 // The Shell tab. It connects a terminal to cli/src/skiffctl/additions/dashboard/terminal/, which runs the shell.
 
 import { socket } from "./api.js";
-import { containerMenu } from "./containers.js";
+import { containerMenu, containersOf, isRunning } from "./containers.js";
 import { h } from "./dom.js";
 import { guard } from "./leaving.js";
 import { Terminal } from "./terminal.js";
@@ -41,6 +41,22 @@ export function showShell(parent, subject) {
     if (shell && question() && !confirm(question())) menu.value = shell.container;
     else start();
   });
+  /** @param {MouseEvent} event */
+  const onClick = ({ target }) => {
+    if (!(target instanceof Element && target.matches(".tabs [value=Shell]"))) return;
+    if (shell?.hasEnded) start();
+    else shell?.terminal.focus();
+  };
+  addEventListener("click", onClick, { signal: subject.signal });
+
+  // The user may open the tab before the container has started.
+  let wasRunning = true;
+  subject.watch((pod) => {
+    const runs = containersOf(pod).some((container) => container.name === menu.value && isRunning(container));
+    if (runs && !wasRunning && shell?.hasEnded && !shell.hasInput) start();
+    wasRunning = runs;
+  });
+
   guard(subject.signal, { question, survivesNavigation: false });
   subject.signal.addEventListener("abort", () => shell?.close());
   if (!subject.signal.aborted) start();
@@ -49,6 +65,8 @@ export function showShell(parent, subject) {
 /** One shell in one container. */
 class Shell {
   terminal = new Terminal((text) => this.#type(text));
+  hasInput = false;
+  hasEnded = false;
   #resizes = new ResizeObserver(() => this.#resize());
   /** @type {WebSocket | undefined} */
   #socket;
@@ -56,8 +74,6 @@ class Shell {
   #waiting = [];
   /** The size that `skiffctl` knows, as JSON. */
   #size = "";
-  #hasInput = false;
-  #hasEnded = false;
   #onEnd;
 
   /** @param {string} container @param {(reason: string) => void} onEnd */
@@ -81,13 +97,13 @@ class Shell {
 
   /** Returns the question to ask before the shell is closed, or "" if nothing would be lost. */
   question() {
-    if (!this.#hasInput || this.#hasEnded) return "";
+    if (!this.hasInput || this.hasEnded) return "";
     return `End the shell in container ${this.container}? Its programs stop, and their unsaved work is lost.`;
   }
 
   /** Ends the shell, and removes its terminal. */
   close() {
-    this.#hasEnded = true;
+    this.hasEnded = true;
     this.#socket?.close();
     this.#resizes.disconnect();
     this.terminal.element.remove();
@@ -106,15 +122,15 @@ class Shell {
 
   /** @param {string} reason */
   #end(reason) {
-    if (this.#hasEnded) return;
-    this.#hasEnded = true;
+    if (this.hasEnded) return;
+    this.hasEnded = true;
     this.terminal.end();
     this.#onEnd(reason);
   }
 
   /** @param {string} text */
   #type(text) {
-    this.#hasInput = true;
+    this.hasInput = true;
     const bytes = new TextEncoder().encode(text);
     for (let start = 0; start < bytes.length; start += MAX_INPUT_BYTES)
       this.#send(INPUT, bytes.subarray(start, start + MAX_INPUT_BYTES));
@@ -135,6 +151,6 @@ class Shell {
     message[0] = kind;
     message.set(content, 1);
     if (this.#socket?.readyState === WebSocket.OPEN) this.#socket.send(message);
-    else if (!this.#hasEnded) this.#waiting.push(message);
+    else if (!this.hasEnded) this.#waiting.push(message);
   }
 }

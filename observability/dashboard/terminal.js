@@ -41,7 +41,8 @@ export class Terminal {
   #wheelRows = 0;
   #send;
 
-  element = h("div.console.terminal", {}, this.#screen.element, this.#input, this.#drawTouchKeys());
+  /** A selection may begin in its padding, so it takes the focus too. */
+  element = h("div.console.terminal", { tabindex: -1 }, this.#screen.element, this.#input, this.#drawTouchKeys());
 
   /** @param {(text: string) => void} send is called with the user's input. */
   constructor(send) {
