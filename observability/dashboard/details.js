@@ -12,25 +12,23 @@ import { followObject } from "./watch.js";
 
 /**
  * The open object. `watch` calls its listener now and after each change. While the object `isGone`,
- * `object` is its last state. `refresh` asks for a new read, whose result arrives through `watch`.
+ * `object` is its last state.
  * @typedef {{id: string, kind: import("./api.js").Kind, namespace: string, name: string, path: string}} Address
  * @typedef {Address & {
  *   signal: AbortSignal, object: any, isGone: boolean, report: ActionReport,
- *   watch: (listener: (object: any) => void) => void, refresh: () => Promise<unknown>,
+ *   watch: (listener: (object: any) => void) => void,
  * }} Subject
  */
 
 /**
  * @param {HTMLElement} parent
  * @param {string} id
- * @param {string | undefined} tab
+ * @param {string} tab
  * @param {AbortSignal} signal
  */
 export async function showDetails(parent, id, tab, signal) {
   const address = await resolve(id);
-  const panel = new Panel(address, tab ?? "", signal);
-  parent.append(panel.element);
-  panel.follow();
+  parent.append(new Panel(address, tab, signal).element);
 }
 
 /**
@@ -58,7 +56,6 @@ class Panel {
   #content = "name";
   /** The object, or null while it does not exist. It is undefined until the first answer. @type {any} */
   #object;
-  #reads = 0;
 
   /**
    * @param {Address} address
@@ -69,21 +66,14 @@ class Panel {
     this.address = address;
     this.tab = tab;
     this.fill = restartable(signal);
-    this.read = restartable(signal);
     addEventListener("drafts", () => this.#render(), { signal });
     this.#render();
-  }
 
-  /** Reads the object anew, and then follows it. */
-  follow() {
-    const { kind, namespace, name } = this.address;
-    this.#reads += 1;
-    this.read(this.#reads, (signal) => {
-      followObject(kind, namespace, name, { signal, line: this.#error }, (/** @type {any} */ object) => {
-        this.#object = object;
-        this.#changes.dispatchEvent(new Event("change"));
-        this.#render();
-      });
+    const { kind, namespace, name } = address;
+    followObject(kind, namespace, name, { signal, line: this.#error }, (/** @type {any} */ object) => {
+      this.#object = object;
+      this.#changes.dispatchEvent(new Event("change"));
+      this.#render();
     });
   }
 
@@ -124,7 +114,6 @@ class Panel {
       object: this.#object,
       isGone: false,
       report: new ActionReport(this.address, signal),
-      refresh: async () => this.follow(),
       watch: (listener) => {
         this.#changes.addEventListener("change", () => listener(subject.object), { signal });
         listener(subject.object);

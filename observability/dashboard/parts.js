@@ -69,14 +69,13 @@ export function partsOf(kind, object) {
   ];
 }
 
-/** A row for each field. @param {string[]} omitted @returns {Row[]} */
+/** A row for each field. @param {unknown} fields @param {string[]} omitted @returns {Row[]} */
 function ofAny(fields = {}, omitted = []) {
-  return Object.entries(fields)
+  // The `spec` or `status` of a custom resource may be a single value or a list.
+  const isMap = fields instanceof Object && !Array.isArray(fields);
+  return Object.entries(isMap ? fields : { Value: fields })
     .filter(([key, value]) => value !== null && !omitted.includes(key))
-    .map(([key, value]) => [
-      key,
-      typeof value === "object" ? { text: JSON.stringify(value, null, 2), form: "block" } : String(value),
-    ]);
+    .map(([key, tree]) => [key, { tree }]);
 }
 
 /** @param {any} port @returns {Row} */

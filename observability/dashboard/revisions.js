@@ -3,6 +3,7 @@
 import { clocks, since } from "./ages.js";
 import { hasSkiffctl, perform } from "./api.js";
 import { alertLine, button, h, link, show, titleOf } from "./dom.js";
+import { followOffers } from "./offers.js";
 import { may, resourceOf } from "./rights.js";
 import { restartable } from "./tasks.js";
 import { followList } from "./watch.js";
@@ -29,22 +30,35 @@ export async function undo(subject, revision) {
  * @param {HTMLElement} parent
  * @param {Subject} subject
  */
-export async function showRevisions(parent, subject) {
+export function showRevisions(parent, subject) {
   const { kind, namespace, name, report } = subject;
   const error = alertLine();
   const sections = h("div.sections");
   parent.append(error, sections);
   const revisionKind = revisionKindOf(kind);
-  const mayRollBack = hasSkiffctl && (await may("patch", resourceOf(kind), namespace, name));
+  /** @type {ReturnType<typeof describeHistory>} */
+  let history = [];
+  let isOffered = false;
 
-  /** @param {ReturnType<typeof describeHistory>[number]} revision */
-  const draw = ({ number, name, images, remarks, isCurrent, changes }) => {
+  /** @param {typeof history[number] & {mayRollBack: boolean}} revision */
+  const draw = ({ number, name, images, remarks, isCurrent, changes, mayRollBack }) => {
     const title = h("b", {}, link(revisionKind.id, namespace, name, `Revision ${number}`));
     const facts = h("div", {}, title, h("p", {}, images), h("p", {}, changes), h("small", {}, clocks(remarks)));
     if (isCurrent) return h("section.history", {}, facts, h("span.chip", {}, "current"));
     const rollBack = () => report.run(() => undo(subject, number));
     return h("section.history", {}, facts, mayRollBack && button("button", "Roll back", report.error, rollBack));
   };
+  const render = () => show(sections, history.map((revision) => ({ ...revision, mayRollBack: isOffered })), draw);
+
+  const offer = { label: "Roll back", needs: () => [may("patch", resourceOf(kind), namespace, name)] };
+  followOffers(
+    subject,
+    () => (hasSkiffctl && !subject.isGone ? [offer] : []),
+    (offers) => {
+      isOffered = offers.length > 0;
+      render();
+    },
+  );
 
   const path = `/apis/apps/v1/namespaces/${namespace}/${revisionKind.plural}`;
   const list = restartable(subject.signal);
@@ -53,8 +67,8 @@ export async function showRevisions(parent, subject) {
     const query = { labelSelector: selectorOf(object) };
     list([uid, query], (signal) => {
       followList(path, query, { signal, line: error }, (/** @type {any[]} */ holders) => {
-        const own = holders.filter((holder) => isOwnedBy(holder, uid));
-        show(sections, describeHistory(own), draw);
+        history = describeHistory(holders.filter((holder) => isOwnedBy(holder, uid)));
+        render();
       });
     });
   });

@@ -12,8 +12,8 @@ import { followList } from "./watch.js";
 /** @import {Subject} from "./details.js" */
 
 /**
- * A value is plain text, or an object with the way to draw it.
- * @typedef {string | number | null | undefined | {
+ * A value is plain text, a `tree` of any JSON data, or a text with the way to draw it.
+ * @typedef {string | number | null | undefined | {tree: unknown} | {
  *   text: string, kind?: string, namespace?: string, state?: ?string, form?: "chip" | "block" | "secret",
  * }} Value
  * @typedef {[label: string, ...values: Value[]]} Row
@@ -178,11 +178,32 @@ function drawSection([title, rows], namespace) {
 function drawValue(value, own) {
   if (value == null || value === "") return null;
   if (typeof value !== "object") return h("p", {}, clocks(`${value}`));
+  if ("tree" in value) return h("div.tree", {}, drawTree(value.tree));
   const { text, kind, namespace = own, state, form } = value;
   if (kind) return text && h("p", {}, link(kind, namespace, text));
   if (form === "secret") return drawSecret(text);
   return h(form === "block" ? "pre" : form ? "span.chip" : "p", { "data-state": state }, form ? text : clocks(text));
 }
+
+/**
+ * Draws nested data as an outline. The items of a list of plain values stand side by side.
+ * @param {unknown} value
+ * @returns {Element}
+ */
+function drawTree(value) {
+  if (!(value instanceof Object)) return h("span", {}, textOf(value));
+  if (Object.keys(value).length === 0) return h("small", {}, "empty");
+  if (!Array.isArray(value)) {
+    const fields = Object.entries(value).map(([key, part]) => h("li", {}, h("span.name", {}, `${key} `), drawTree(part)));
+    return h("ul", {}, fields);
+  }
+  const isPlain = value.every((item) => !(item instanceof Object));
+  if (isPlain) return h("span", {}, value.map((item) => h("span.chip", {}, textOf(item))));
+  return h("ol", {}, value.map((item) => h("li", {}, drawTree(item))));
+}
+
+/** An empty text has a meaning, for example as the name of the core API group. @param {unknown} value */
+const textOf = (value) => (value === "" ? '""' : String(value));
 
 /** A value in base64, which enters the document only on request. @param {string} encoded */
 function drawSecret(encoded) {

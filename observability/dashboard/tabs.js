@@ -120,7 +120,7 @@ async function mayListAnyPods() {
 async function showEvents(parent, { kind, namespace, name, signal }) {
   const escapedName = name.replace(/[\\,=]/g, "\\$&");
   const query = { fieldSelector: `involvedObject.kind=${kind.kind},involvedObject.name=${escapedName}` };
-  showTable(parent, await findKind("Event"), { namespace, signal, query, omit: ["Object"] });
+  showTable(parent, await findKind("Event"), { namespace, signal, query, omit: ["Object", "Namespace"] });
 }
 
 /**
