@@ -40,7 +40,7 @@ export async function showList(parent, kind, options) {
  */
 export async function showTable(parent, kind, options) {
   const { namespace, signal, query, omit = [] } = options;
-  const errors = h("div");
+  const errors = h("div.errors");
   const limitNote = h("p.note");
   const table = new Table(kind, options.filter, signal);
   parent.append(errors, table.element, table.note, limitNote);

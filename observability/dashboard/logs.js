@@ -4,6 +4,8 @@ import { chunks, follow } from "./api.js";
 import { alertLine, button, count, eachFrame, h, show } from "./dom.js";
 
 const MAX_LINES = 2000;
+/** A log that is scrolled this near to its end follows new lines. */
+const END_PIXELS = 20;
 // eslint-disable-next-line no-control-regex -- A colour begins with the escape character.
 const COLOUR = /\x1b\[[\d;]*m/g;
 
@@ -56,20 +58,20 @@ export function logView(parent, whole, frame = () => h("div")) {
     setTimeout(URL.revokeObjectURL, 60_000, href);
   });
   parent.append(h("div.actions", {}, search, save, tally), error, log);
+  const stayAtEnd = followEnd(log);
   /** @type {() => Line[]} */
   let read = () => [];
   const render = eachFrame(() => {
     const [word, all] = [search.value, read()];
     const pattern = new RegExp(`(${word.replace(/\W/g, "\\$&")})`, "i");
     const found = all.filter(({ text }) => pattern.test(text));
-    const isAtEnd = log.scrollTop + log.clientHeight >= log.scrollHeight - 20;
     const shown = found.slice(-MAX_LINES).map((line) => ({ ...line, word }));
     show(log, shown, (/** @type {Line} */ line) => {
       const [element, parts] = [frame(line), word ? line.text.split(pattern) : [line.text]];
       element.append(...parts.map((part, at) => (at % 2 ? h("mark", {}, part) : part)), "\n");
       return element;
     });
-    if (isAtEnd) log.scrollTop = log.scrollHeight;
+    stayAtEnd();
     const cut = found.length > MAX_LINES ? `; the last ${MAX_LINES} are shown` : "";
     tally.textContent = word && `${found.length} of ${count(all.length, "line")}${cut}`;
   });
@@ -80,4 +82,24 @@ export function logView(parent, whole, frame = () => h("div")) {
     render();
   };
   return { search, update };
+}
+
+/**
+ * Returns a function that scrolls to the end of `log`, unless the user has scrolled up.
+ * @param {HTMLElement} log
+ */
+function followEnd(log) {
+  let isFollowing = true;
+  let lastTop = 0;
+  log.onscroll = () => {
+    const isAtEnd = log.scrollTop + log.clientHeight >= log.scrollHeight - END_PIXELS;
+    // The end also leaves the view when the window gets smaller. That is no wish of the user.
+    if (isAtEnd || log.scrollTop < lastTop) isFollowing = isAtEnd;
+    lastTop = log.scrollTop;
+  };
+  return () => {
+    if (!isFollowing) return;
+    log.scrollTop = log.scrollHeight;
+    lastTop = log.scrollTop;
+  };
 }

@@ -64,7 +64,7 @@ export async function showPicture(parent, { namespace, filter, signal }) {
 
     const foundNodes = only ? [] : model.nodes.filter(isWanted);
     show(nodes, limit(foundNodes, MAX_CARDS), (/** @type {Card} */ node) => drawCard(node, false));
-    machines.hidden = !foundNodes.length;
+    machines.hidden = Boolean(only) || !model.nodes.length;
     nodesNote.textContent = describeHidden(foundNodes.length, model.nodes.length, "node");
 
     highlight(parent);
@@ -79,7 +79,10 @@ export async function showPicture(parent, { namespace, filter, signal }) {
   const spotlight = new Spotlight(parent, signal, render);
   const picture = followPicture(namespace, { signal, line: error, onChange, onTraffic: drawTraffic });
 
-  const resized = new ResizeObserver(drawTraffic);
+  const resized = new ResizeObserver(() => {
+    drawTraffic();
+    spotlight.draw();
+  });
   resized.observe(paths);
   signal.addEventListener("abort", () => resized.disconnect());
   addEventListener("hashchange", render, { signal });

@@ -194,7 +194,7 @@ function drawTree(value) {
   if (!(value instanceof Object)) return h("span", {}, textOf(value));
   if (Object.keys(value).length === 0) return h("small", {}, "empty");
   if (!Array.isArray(value)) {
-    const fields = Object.entries(value).map(([key, part]) => h("li", {}, h("span.name", {}, `${key} `), drawTree(part)));
+    const fields = Object.entries(value).map(([key, part]) => h("li", {}, h("span.name", {}, `${key}: `), drawTree(part)));
     return h("ul", {}, fields);
   }
   const isPlain = value.every((item) => !(item instanceof Object));
