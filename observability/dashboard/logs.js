@@ -97,9 +97,11 @@ function followEnd(log) {
     if (isAtEnd || log.scrollTop < lastTop) isFollowing = isAtEnd;
     lastTop = log.scrollTop;
   };
-  return () => {
+  const stayAtEnd = () => {
     if (!isFollowing) return;
     log.scrollTop = log.scrollHeight;
     lastTop = log.scrollTop;
   };
+  new ResizeObserver(stayAtEnd).observe(log);
+  return stayAtEnd;
 }
