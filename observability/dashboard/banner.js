@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { hasSkiffctl } from "./proxy.js";
 
-const PROXY = hasSkiffctl ? "skiffctl dashboard" : "kubectl proxy";
+const PROXY = hasSkiffctl ? "`skiffctl dashboard`" : "your proxy";
 const RETRYING = "The page keeps trying.";
 
 /** The reasons why the page's data may be old, and what happens next. Commands are in backticks. */
@@ -11,12 +11,12 @@ const PROBLEMS = {
   master: { cause: "The master does not answer.", advice: RETRYING },
   quorum: { cause: "The masters have no leader, because too few of them can reach each other.", advice: RETRYING },
   proxy: {
-    cause: `\`${PROXY}\` has stopped, or cannot be reached.`,
+    cause: `The page cannot reach ${PROXY}.`,
     advice: hasSkiffctl ? "Start it again, and open the address that it prints." : `Start it again. ${RETRYING}`,
   },
   account: {
     cause: "The cluster no longer accepts your account.",
-    advice: `Get a new kubeconfig, and start \`${PROXY}\` with it.`,
+    advice: `Get a new kubeconfig, and start ${PROXY} with it.`,
   },
   token: {
     cause: "This page's token is missing or wrong.",

@@ -6,7 +6,6 @@
 
 import { hideBanner, showBanner } from "./banner.js";
 import { RECONNECTED, route, sleep } from "./dom.js";
-import { hasSkiffctl } from "./proxy.js";
 import { StreamSocket } from "./streams.js";
 
 /** @typedef {import("./banner.js").Problem} Problem */
@@ -78,7 +77,7 @@ export async function openStream(path, accept, signal) {
 }
 
 /** The header with which `skiffctl dashboard` accepts a request. @returns {Record<string, string>} */
-export const authorization = () => (hasSkiffctl ? { Authorization: `Bearer ${token()}` } : {});
+export const authorization = () => (token() ? { Authorization: `Bearer ${token()}` } : {});
 
 /** A browser cannot set headers on a WebSocket, so the token travels as a second protocol. */
 export function openSocket(/** @type {string} */ path, /** @type {string} */ protocol) {
@@ -90,9 +89,12 @@ export function openSocket(/** @type {string} */ path, /** @type {string} */ pro
 /** Whether the master has sent `response`. Otherwise the proxy has answered by itself. @param {Response} response */
 export const isFromMaster = (response) => response.headers.has("Audit-Id");
 
-/** The token is in the address at first. main.js then moves it to the session storage. */
+/**
+ * The token is in the address at first. main.js then moves it to the session storage. A plain proxy may need a token
+ * too: the `skiffctl dashboard` of another release is such a proxy.
+ */
 function token() {
-  return hasSkiffctl ? encodeURIComponent(route().token ?? sessionStorage.token ?? "") : "";
+  return encodeURIComponent(route().token ?? sessionStorage.token ?? "");
 }
 
 function announceChange() {
