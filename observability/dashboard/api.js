@@ -16,8 +16,8 @@ export { hasSkiffctl } from "./proxy.js";
  *   id: string, kind: string, group: string, apiVersion: string, plural: string, namespaced: boolean, scalable: boolean,
  * }} Kind
  * @typedef {{
- *   method?: string, body?: BodyInit, type?: string, accept?: string, signal?: AbortSignal,
- * }} Options
+ *   method?: string, body?: BodyInit, type?: string, accept?: string, signal?: AbortSignal, isRead?: boolean,
+ * }} Options `isRead` marks a request that may be repeated although its method is not GET.
  */
 
 export const TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io";
@@ -53,9 +53,9 @@ export const serverTime = () => Date.now() + skew;
  * @param {string} path @param {Options} [options]
  */
 export function request(path, options = {}) {
-  const { method = "GET", signal } = options;
+  const { method = "GET", isRead = method === "GET", signal } = options;
   const attempt = () => fetchWhole(path, options);
-  return link.whileConnected(() => (method === "GET" ? read(attempt, signal) : write(attempt)));
+  return link.whileConnected(() => (isRead ? read(attempt, signal) : write(attempt)));
 }
 
 /** @param {string} path @param {Options} [options] @returns {Promise<any>} */
@@ -64,17 +64,20 @@ export async function json(path, options) {
   return response.json();
 }
 
-/** Writes `value`, with PATCH as a merge patch. @param {string} method @param {string} path @param {unknown} [value] */
-export function send(method, path, value) {
+/**
+ * Writes `value`, with PATCH as a merge patch.
+ * @param {string} method @param {string} path @param {unknown} [value] @param {Options} [options]
+ */
+export function send(method, path, value, options) {
   const type = method === "PATCH" ? "application/merge-patch+json" : "application/json";
-  return json(path, { method, type, body: JSON.stringify(value) });
+  return json(path, { ...options, method, type, body: JSON.stringify(value) });
 }
 
 /**
  * Asks for an `Action` of cli/src/skiffctl/additions/dashboard/actions.rs. This needs `hasSkiffctl`.
- * @param {unknown} action
+ * @param {unknown} action @param {Options} [options]
  */
-export const perform = (action) => send("POST", "/skiffctl", action);
+export const perform = (action, options) => send("POST", "/skiffctl", action, options);
 
 /**
  * Yields the text of a GET request's response as it arrives.
@@ -156,8 +159,17 @@ export const socket = (path) => link.openSocket(path, "v4.channel.k8s.io");
 
 /** @type {Kind[]} */
 let known = [];
+/** The read of the kinds that is under way. @type {Promise<Kind[]> | undefined} */
+let discovering;
 
-/** Reads the kinds that the server can list, the preferred versions first. */
+/** The kinds that the server can list, the preferred versions first. Only the first call asks the server. */
+export async function allKinds() {
+  if (known.length) return known;
+  discovering ??= discover().finally(() => (discovering = undefined));
+  return discovering;
+}
+
+/** Like `allKinds`, but always asks the server, which may have new custom resources. */
 export async function discover() {
   const documents = await Promise.all(["/api", "/apis"].map((root) => json(root, { accept: DISCOVERY })));
   known = [];
@@ -193,7 +205,7 @@ export const kindId = (apiVersion, kind) =>
 /** Finds a kind by its id. Events and traces write it in lower case. @param {string} id */
 export async function findKind(id) {
   const matches = (/** @type {Kind} */ kind) => kind.id.toLowerCase() === id.toLowerCase();
-  const kind = known.find(matches) ?? (await discover()).find(matches);
+  const kind = (await allKinds()).find(matches) ?? (await discover()).find(matches);
   if (!kind) throw new Error(`The server has no kind ${id}.`);
   return kind;
 }
@@ -283,9 +295,7 @@ async function fetchWhole(path, { method, body, type, accept = JSON_OR_ANY, sign
   }
   if (response.ok) return new Response(content.byteLength ? content : null, response);
 
-  const isFromProxy = !link.isFromMaster(response);
-  if (isFromProxy && response.status >= 500) throw unansweredError();
-  if (isFromProxy && response.status === 401) throw new ConnectionError(`${causeOf("token")} Nothing was changed.`);
+  if (response.status >= 500 && !link.isFromMaster(response)) throw unansweredError();
   throw errorOf(response.status, new TextDecoder().decode(content));
 }
 
@@ -296,7 +306,8 @@ function unansweredError() {
 
 /** The error for a response with the status `code` and the body `text`. @param {number} code @param {string} text */
 function errorOf(code, text) {
-  if (code === 401) return new ConnectionError(`${causeOf("account")} Nothing was changed.`);
+  // The banner says whether the account or the token is the reason.
+  if (code === 401) return new ConnectionError("The request was not accepted. Nothing was changed.");
   let status;
   try {
     status = JSON.parse(text);

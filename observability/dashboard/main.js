@@ -50,7 +50,7 @@ function onNavigation() {
 
 /** @param {HTMLElement} content */
 async function showClusterName(content) {
-  const answer = hasSkiffctl ? await perform("name").catch(() => ({})) : {};
+  const answer = hasSkiffctl ? await perform("name", { isRead: true }) : {};
   const { name = "", server = location.host } = answer;
   content.append(h("b", {}, name), h("small", {}, server));
   document.title = `${name} ${server} · Skiff`;

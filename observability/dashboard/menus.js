@@ -1,9 +1,8 @@
 // The menu of views, the menu of namespaces and the button Apply YAML. They offer only what the account may use.
 
-import { json } from "./api.js";
+import { allKinds, discover, json } from "./api.js";
 import { compare, go, h, route, show } from "./dom.js";
 import { NEW } from "./drafts.js";
-import { allKinds, forgetKinds } from "./kinds.js";
 import { maySeeRaft } from "./raft.js";
 import { may, namespacesFor, resourceOf, rightsChanges, visibleNamespaces } from "./rights.js";
 
@@ -54,10 +53,7 @@ export function startMenus() {
   };
   // Nothing watches the namespaces and the kinds. They are read when the user reaches for their menu.
   namespaceMenu.onfocus = () => Promise.allSettled([fillNamespaces()]);
-  kindMenu.onfocus = () => {
-    forgetKinds();
-    Promise.allSettled([fillViews()]);
-  };
+  kindMenu.onfocus = () => Promise.allSettled([discover().then(fillViews)]);
   rightsChanges.addEventListener("change", fillMenus);
 }
 

@@ -4,6 +4,7 @@ import { clocks, since } from "./ages.js";
 import { follow, lines, request } from "./api.js";
 import { alertLine, compare, count, h, show } from "./dom.js";
 import { may } from "./rights.js";
+import { restartable } from "./tasks.js";
 import { followList } from "./watch.js";
 
 /**
@@ -153,23 +154,14 @@ function showElections(section, signal) {
 
   /** @param {AbortSignal} whileLed */
   async function followEvents(whileLed) {
-    const isAllowed = await may("list", "events", ELECTIONS_NAMESPACE).catch(() => false);
+    const isAllowed = await may("list", "events", ELECTIONS_NAMESPACE);
     if (!isAllowed) return;
     const path = `/api/v1/namespaces/${ELECTIONS_NAMESPACE}/events`;
     followList(path, { fieldSelector: "reason=LeaderElected" }, { signal: whileLed, line: error }, draw);
   }
 
-  /** @type {AbortController | null} */
-  let following = null;
-  return (hasLeader) => {
-    if (!hasLeader) {
-      following?.abort();
-      following = null;
-    } else if (!following) {
-      following = new AbortController();
-      followEvents(AbortSignal.any([signal, following.signal]));
-    }
-  };
+  const restart = restartable(signal);
+  return (hasLeader) => restart(hasLeader, (whileLed) => hasLeader && followEvents(whileLed));
 }
 
 /** @param {Election} election */

@@ -4,9 +4,8 @@
 // has further rules. Each of those namespaces takes one more review. Nothing polls: the rules are read again after
 // each navigation and after each refusal.
 
-import { json } from "./api.js";
-import { compare, route } from "./dom.js";
-import { allKinds } from "./kinds.js";
+import { allKinds, send } from "./api.js";
+import { compare, route, sleep } from "./dom.js";
 import { refusals, setOwnNamespaces } from "./refusal.js";
 
 /**
@@ -87,8 +86,7 @@ async function readUntilKnown() {
       return await readRights(known && AbortSignal.timeout(REVIEW_MILLIS));
     } catch {
       if (known) return known;
-      // A review is a POST, which fails at once without a master. A GET waits for the master.
-      await Promise.allSettled([json("/version"), new Promise((resolve) => setTimeout(resolve, RETRY_MILLIS))]);
+      await sleep(RETRY_MILLIS);
     }
   }
 }
@@ -117,8 +115,8 @@ async function readRights(signal) {
  */
 async function review(namespace, signal) {
   const question = { apiVersion: "authorization.k8s.io/v1", kind: "SelfSubjectRulesReview", spec: { namespace } };
-  const options = { method: "POST", type: "application/json", body: JSON.stringify(question), signal };
-  const answer = await json(REVIEWS, options).catch((error) => {
+  // Only the first review waits for a lost master, as a read does. Later ones fail at once, and the known rules stay.
+  const answer = await send("POST", REVIEWS, question, { isRead: !known, signal }).catch((error) => {
     if (error.code !== 403) throw error;
   });
   if (!answer || answer.status.incomplete) return { rules: ALL_RULES };
