@@ -1,8 +1,10 @@
 """Fixtures. Tests share one lab, in which each test has a namespace, unless they stop its machines."""
 
+import contextlib
 import itertools
 
 import pytest
+from selenium.common.exceptions import WebDriverException
 
 pytest.register_assert_rewrite("dashboard_lab", "page")
 
@@ -16,6 +18,18 @@ def pytest_generate_tests(metafunc):
     if "page" in metafunc.fixturenames:
         is_main_path = metafunc.definition.get_closest_marker("main_path")
         metafunc.parametrize("page", ["chromium", "firefox"] if is_main_path else ["chromium"], indirect=True)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item):
+    """Takes a screenshot at the end of each test, before the fixtures stop its servers."""
+    try:
+        return (yield)
+    finally:
+        # A question of the browser may still be open, and that prevents a screenshot.
+        with contextlib.suppress(WebDriverException):
+            if page := item.funcargs.get("page"):
+                page.driver.save_screenshot(RESULTS / f"{item.name}.png")
 
 
 @pytest.fixture(scope="session")
@@ -50,10 +64,6 @@ def own_lab():
 def page(request):
     """A new browser. The test fails if the page has thrown an exception."""
     page = Page(request.param)
-    try:
-        yield page
-        RESULTS.mkdir(parents=True, exist_ok=True)
-        page.driver.save_screenshot(RESULTS / f"{request.node.name}.png")
-    finally:
-        page.driver.quit()
+    yield page
+    page.driver.quit()
     assert page.script_errors == []

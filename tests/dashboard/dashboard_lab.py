@@ -1,5 +1,6 @@
 """A lab whose users open the dashboard."""
 
+import json
 import os
 import shutil
 import signal
@@ -30,6 +31,11 @@ class DashboardLab(Lab):
             self.lab("down")
         self.lab("up", *flags)
 
+    def machine(self, name):
+        """Returns a machine's entry in `skiff lab status`."""
+        status = json.loads(self.run("skiff", "lab", "status", "-o", "json"))
+        return next(machine for machine in status["machines"] if machine["name"] == name)
+
     def close(self):
         super().close()
         self.claim.close()
@@ -54,14 +60,22 @@ class Account:
     def apply(self, manifests):
         self.run("apply", "-f", "-", given=manifests)
 
+    def deploy(self, name, replicas=1):
+        """Creates a Deployment whose pods only sleep. Its nodes ask no registry for the image."""
+        labels = {"app": name}
+        container = {"name": name, "image": BUSYBOX, "imagePullPolicy": "Never", "command": ["sleep", "3600"]}
+        pod = {"metadata": {"labels": labels}, "spec": {"containers": [container], "terminationGracePeriodSeconds": 0}}
+        spec = {"replicas": replicas, "selector": {"matchLabels": labels}, "template": pod}
+        self.apply(json.dumps({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec}))
+
     def field(self, object_name, path):
         """Returns a field of an object, as in `field("deploy/web", ".spec.replicas")`."""
         return self.run("get", object_name, "-o", f"jsonpath={{{path}}}")
 
-    def start_dashboard(self):
+    def start_dashboard(self, *flags):
         """Starts `skiffctl dashboard`, and returns its address."""
         page_dir = [f"--page-dir={os.environ['PAGE_DIR']}"] if "PAGE_DIR" in os.environ else []
-        server = self.lab.start("skiffctl", *self.flags, "dashboard", "--url", *page_dir)
+        server = self.lab.start("skiffctl", *self.flags, "dashboard", "--url", *page_dir, *flags)
         self.servers.append(server)
         address = server.stdout.readline().strip()
         assert address, server.stderr.read()

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import socket
 import time
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
@@ -25,11 +26,21 @@ NOT_YET = (
     NoSuchElementException,
     StaleElementReferenceException,
 )
-# Both browsers send requests for other hosts to this closed port. They never use a proxy for 127.0.0.1.
-DEAD_PROXY = ("127.0.0.1", 9)
+# Both browsers send requests for other hosts to this socket, which never listens. They use no proxy for 127.0.0.1.
+DEAD_SOCKET = socket.socket()
+DEAD_SOCKET.bind(("127.0.0.1", 0))
+DEAD_PROXY = DEAD_SOCKET.getsockname()
 VISIBLE_TEXTS = """return [...document.querySelectorAll(arguments[0])]
     .filter((element) => element.checkVisibility())
     .map((element) => element.matches("input, textarea, select") ? element.value : element.innerText ?? element.textContent)"""
+IS_ANSWERED = """return import("./link.js").then(async ({ isWaiting }) => {
+    // An answer can lead to the next request, so look during several frames.
+    for (let frame = 0; frame < 5; frame++) {
+        await new Promise(requestAnimationFrame);
+        if (isWaiting()) return false;
+    }
+    return true;
+})"""
 
 
 def eventually(check, describe=str, seconds=PATIENCE):
@@ -42,6 +53,14 @@ def eventually(check, describe=str, seconds=PATIENCE):
         except NOT_YET:
             pass
         assert time.monotonic() < deadline, f"not within {seconds} s: {describe()}"
+        time.sleep(0.1)
+
+
+def stays(check, seconds):
+    """Asserts that `check` is true for the whole time."""
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        assert check()
         time.sleep(0.1)
 
 
@@ -106,7 +125,7 @@ class Page:
         return self.run(VISIBLE_TEXTS, selector)
 
     def until(self, check, what, seconds=PATIENCE):
-        return eventually(check, lambda: f"{what}; the page shows:\n{self.texts('body')[0]}", seconds)
+        return eventually(check, lambda: f"{what}; the page shows {self.texts('#link, main, aside, #slow')}", seconds)
 
     def see(self, selector, text="", seconds=PATIENCE):
         """Waits for a visible element that contains `text`."""
@@ -115,6 +134,17 @@ class Page:
     def see_no(self, selector, text="", seconds=PATIENCE):
         """Waits until no visible element contains `text`."""
         self.until(lambda: all(text not in shown for shown in self.texts(selector)), f"no {text!r} in {selector}", seconds)
+
+    def errors(self):
+        """Returns the error messages that the page shows, apart from the banner."""
+        return [text for text in self.texts("[role=alert]") if text]
+
+    def is_dimmed(self, selector):
+        return float(self.find(selector).value_of_css_property("opacity")) < 1
+
+    def until_answered(self):
+        """Waits until each request of the page has its answer, and the page has drawn the answers."""
+        self.until(lambda: self.run(IS_ANSWERED), "the answers to all requests")
 
     def find(self, selector):
         return self.driver.find_element(By.CSS_SELECTOR, selector)
