@@ -85,7 +85,10 @@ function summarize({ state, leader: leaderId, masters }) {
     const sentence = "An external etcd keeps this cluster's data, so the masters do not run Raft.";
     return { colour: "Unchecked", sentence };
   }
-  if (state === "Electing") {
+  const leader = masters.find((master) => master.id === leaderId);
+  // The masters are asked one by one, so a follower can name the winner before the winner's card shows it.
+  const isUnconfirmed = leader?.answers && leader.raft?.role !== "Leader";
+  if (state === "Electing" || isUnconfirmed) {
     return { colour: "Warning", sentence: "The masters are electing a leader, and writes wait for the result." };
   }
   const voters = masters.filter((master) => master.isVoter);
@@ -96,7 +99,6 @@ function summarize({ state, leader: leaderId, masters }) {
     return { colour: "Failed", sentence: `There is no majority: ${share}, but a leader needs ${majority}.` };
   }
 
-  const leader = masters.find((master) => master.id === leaderId);
   const name = leader?.name ?? "A new master";
   if (leader && !leader.answers) {
     return { colour: "Warning", sentence: `${name} was elected leader, but it does not answer.` };

@@ -1,5 +1,7 @@
 """The view Masters, while masters lose their power."""
 
+import re
+
 import pytest
 from dashboard_lab import Account
 from page import stays
@@ -19,8 +21,9 @@ def card(name):
 
 def wait_for_leader(page, answering):
     """Returns the name of the leader, when the page shows a leader and this number of answering masters."""
-    page.see(".raft-summary", f"is the leader, and {answering} of 3 voters answer.")
-    [leader] = page.texts(".raft-master[data-role=Leader] h2")
+    sentence = re.compile(rf"(\S+) is the leader, and {answering} of 3 voters answer\.")
+    leader = page.until(lambda: sentence.fullmatch("".join(page.texts(".raft-summary"))), sentence.pattern)[1]
+    assert page.texts(f"{card(leader)} .raft-role") == ["Leader"]
     return leader
 
 
