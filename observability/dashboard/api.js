@@ -34,6 +34,12 @@ const MAX_UNEXPLAINED_FAILURES = 10;
 /** How often `follow` checks whether an attempt has succeeded, while it shows an error. */
 const RECOVERY_MILLIS = 500;
 
+/** Only the caller of a write sees this text, because a read is repeated. */
+const UNANSWERED = "The master's answer did not arrive. Check whether the change was made.";
+
+/** The master has refused a request that it cannot serve without a quorum. */
+class NoQuorumError extends ConnectionError {}
+
 /** The server's answer to a request that has failed. */
 export class ApiError extends Error {
   /** @param {number} code @param {any} status A `Status` object. */
@@ -254,14 +260,16 @@ async function read(attempt, signal) {
   await link.untilReachable(signal);
   let failures = 0;
   while (failures < MAX_UNEXPLAINED_FAILURES) {
+    let needsQuorum;
     try {
       return await attempt();
     } catch (error) {
       if (!(error instanceof ConnectionError)) throw error;
+      needsQuorum = error instanceof NoQuorumError;
     }
     await sleep(RETRY_MILLIS, signal);
     failures = link.currentProblem() ? 0 : failures + 1;
-    await link.untilFresh(signal);
+    await (needsQuorum ? link.untilFresh(signal) : link.untilReachable(signal));
   }
   throw new Error("The master is running, but this request keeps failing.");
 }
@@ -291,17 +299,12 @@ async function fetchWhole(path, { method, body, type, accept = JSON_OR_ANY, sign
     content = await response.arrayBuffer();
   } catch {
     signal?.throwIfAborted();
-    throw unansweredError();
+    throw new ConnectionError(UNANSWERED);
   }
   if (response.ok) return new Response(content.byteLength ? content : null, response);
 
-  if (response.status >= 500 && !link.isFromMaster(response)) throw unansweredError();
+  if (response.status >= 500 && !link.isFromMaster(response)) throw new ConnectionError(UNANSWERED);
   throw errorOf(response.status, new TextDecoder().decode(content));
-}
-
-/** Only the caller of a write sees this error, because a read is repeated. */
-function unansweredError() {
-  return new ConnectionError("The master's answer did not arrive. Check whether the change was made.");
 }
 
 /** The error for a response with the status `code` and the body `text`. @param {number} code @param {string} text */
@@ -317,7 +320,7 @@ function errorOf(code, text) {
   const error = new ApiError(code, status?.kind === "Status" ? status : { message: text.trim() });
   // A master that has had no quorum since its start gives no reason.
   const lacksQuorum = error.reason === "NoQuorum" || (code === 503 && error.message.includes("quorum"));
-  return lacksQuorum ? unansweredError() : error;
+  return lacksQuorum ? new NoQuorumError(UNANSWERED) : error;
 }
 
 /** @param {Response} response */
