@@ -85,6 +85,12 @@ export function send(method, path, value, options) {
  */
 export const perform = (action, options) => send("POST", "/skiffctl", action, options);
 
+/** Throws while the banner is shown. An action that begins with a read must not wait and then surprise the user. */
+export function checkWritable() {
+  const problem = link.currentProblem();
+  if (problem) throw new ConnectionError(`${causeOf(problem)} Nothing was changed.`);
+}
+
 /**
  * Yields the text of a GET request's response as it arrives.
  * @param {string} path @param {{accept?: string, signal?: AbortSignal}} [options]
@@ -279,8 +285,7 @@ async function read(attempt, signal) {
  * @param {() => Promise<Response>} attempt
  */
 async function write(attempt) {
-  const problem = link.currentProblem();
-  if (problem) throw new ConnectionError(`${causeOf(problem)} Nothing was changed.`);
+  checkWritable();
   return attempt();
 }
 

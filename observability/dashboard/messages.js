@@ -3,6 +3,7 @@
 // A message has its own watch of the object. That watch starts after the action, so the message is
 // never judged by a state from before the action.
 
+import { checkWritable } from "./api.js";
 import { RECONNECTED, alertLine, h } from "./dom.js";
 import { followObject } from "./watch.js";
 
@@ -92,6 +93,7 @@ export class ActionReport {
     clear(this.error);
     clear(this.outcome);
     try {
+      checkWritable();
       const outcome = await work();
       if (!outcome) return;
       new Message(this.outcome, outcome.content, this.signal).keepWhileUnchanged(this.target, outcome.about);

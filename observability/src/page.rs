@@ -19,7 +19,7 @@ pub static FILES: &[(&str, &str)] = files! {
     // The connection to the master.
     "api.js" "proxy.js" "link.js" "streams.js" "watch.js" "banner.js" "link.css"
     // The account's permissions.
-    "kinds.js" "rights.js" "refusal.js"
+    "rights.js" "refusal.js"
     // The overview and slow motion.
     "picture.js" "items.js" "groups.js" "cards.js" "paths.js" "spotlight.js" "slow.js" "slow.css"
     // The lists, the mesh and the masters.

@@ -151,7 +151,7 @@ def test_the_page_says_that_its_account_is_no_longer_accepted(page, student, tmp
     stays(lambda: message in page.texts("#link")[0] and page.errors() == [], seconds=5)
     assert "later" not in page.texts("main")[0]
 
-    page.click("aside [value=Pause]")
+    page.click("aside [value=Delete]")
     page.see("aside .error", f"{message} Nothing was changed.")
     page.driver.refresh()
     page.see("#link", message)
