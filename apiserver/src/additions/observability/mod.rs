@@ -14,6 +14,7 @@ mod reader;
 
 mod ask;
 mod calls;
+mod explanations;
 mod logs;
 mod mesh;
 mod picture;

@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::ask::DiagnosticDataFetcher;
 use super::calls::CallFollower;
+use super::explanations::ExplanationRetry;
 use super::logs::LogReadSchedule;
 use super::mirror::{ObjectSelection, REPLAYED_REVISIONS, WatchedObjectCache};
 use super::permissions::{Permission, UsedPermissions};
@@ -174,6 +175,7 @@ impl ObjectToTrace {
         let mut answered_questions = Questions::default();
         let mut answers = Answers::default();
         let mut explained_pods = Vec::new();
+        let mut explanation_retry = ExplanationRetry::default();
         let mut pending_answers = Fuse::terminated();
         let mut next_round_at = Instant::now();
         let mut last_sent_line = String::new();
@@ -202,7 +204,15 @@ impl ObjectToTrace {
             if pods != explained_pods {
                 answers.explanations =
                     fact_collector.scheduler_explanations(namespace, &pods).await;
+                explanation_retry = ExplanationRetry::default();
+                explanation_retry.plan(&pods, &answers.explanations);
                 explained_pods = pods;
+            } else if explanation_retry.is_due() {
+                let mut unexplained = pods;
+                unexplained.retain(|pod| !answers.explanations.contains_key(&pod.uid));
+                let found = fact_collector.scheduler_explanations(namespace, &unexplained).await;
+                answers.explanations.extend(found);
+                explanation_retry.plan(&unexplained, &answers.explanations);
             }
             let clock = Clock::at(jiff::Timestamp::now());
             answers.clock = clock.clone();
@@ -242,6 +252,7 @@ impl ObjectToTrace {
                 let may_ask = needs_polls && pending_answers.is_terminated();
                 tokio::select! {
                     advanced = mirror.apply_next_changes() => break advanced.ok()?,
+                    () = explanation_retry.wait_until_due() => break,
                     () = sleep_until(next_round_at), if may_ask => {
                         let revision = |pod: &str| {
                             mirror.cluster.revision(&Key::new(Kind::Pod, namespace, pod))
