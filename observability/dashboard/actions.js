@@ -2,18 +2,19 @@
 
 import { hasSkiffctl, json, perform, send } from "./api.js";
 import { deletionQuestion, scaleQuestion } from "./deletion.js";
-import { button, count, go, h, show, titleOf } from "./dom.js";
+import { alertLine, button, count, go, h, show, titleOf } from "./dom.js";
 import { drain, drainProgress } from "./drain.js";
 import { followOffers } from "./offers.js";
 import { undo } from "./revisions.js";
 import { may, resourceOf } from "./rights.js";
 import { restartable } from "./tasks.js";
-import { ROLLED_OUT, revisionKindOf } from "./workload.js";
+import { followList } from "./watch.js";
+import { ROLLED_OUT, revisionKindOf, selectorOf } from "./workload.js";
 
 /**
  * @import {Subject} from "./details.js"
- * @import {Outcome, Work} from "./messages.js"
- * @typedef {import("./offers.js").Offer & {work: Work}} Action
+ * @import {Message, Outcome, Work} from "./messages.js"
+ * @typedef {import("./offers.js").Offer & {work: Work, followCause?: (message: Message) => void}} Action
  */
 
 /** The API stores the number of replicas as a signed integer of 32 bits. */
@@ -30,8 +31,8 @@ export function showActions(parent, subject) {
   if (kind.id === "Node") parent.append(drainProgress(subject));
 
   /** @param {Action} action */
-  const draw = ({ label, work }) =>
-    button(label === "Delete" ? "button.danger" : "button", label, report.error, () => report.run(work));
+  const draw = ({ label, work, followCause }) =>
+    button(label === "Delete" ? "button.danger" : "button", label, report.error, () => report.run(work, followCause));
   followOffers(
     subject,
     () => (subject.isGone ? [] : actionsOf(subject)),
@@ -77,7 +78,9 @@ function actionsOf(subject) {
   }
   if (kind.id === "Service" && spec.selector && hasSkiffctl) {
     const needs = () => [may("list", "pods", namespace), may("create", "pods/portforward", namespace)];
-    for (const { port } of tcpPortsOf(subject.object)) add(`Open port ${port}`, () => openPort(subject, port), needs);
+    const followCause = (/** @type {Message} */ message) => keepWhileSamePodsAreReady(message, subject);
+    for (const { port } of tcpPortsOf(subject.object))
+      actions.push({ label: `Open port ${port}`, work: () => openPort(subject, port), needs, followCause });
   }
   add("Delete", () => remove(subject), () => [may("delete", resourceOf(kind), namespace, name)]);
   return actions;
@@ -185,6 +188,25 @@ async function openPort({ namespace, name, object }, number) {
     content: h("span", {}, address, " is a port-forward to the ready pods, until the dashboard ends."),
     about: (service) => Boolean(service.spec.selector && findPort(service)),
   };
+}
+
+/**
+ * Ends a message as soon as a pod of the Service becomes ready, or stops being ready.
+ * @param {Message} message
+ * @param {Subject} service
+ */
+function keepWhileSamePodsAreReady(message, { namespace, object }) {
+  /** @param {{status?: {conditions?: {type: string, status: string}[]}}} pod */
+  const isReady = (pod) => pod.status?.conditions?.some(({ type, status }) => type === "Ready" && status === "True");
+  const query = { labelSelector: selectorOf(object) };
+  /** @type {string | undefined} */
+  let first;
+  followList(`/api/v1/namespaces/${namespace}/pods`, query, { signal: message.signal, line: alertLine() }, (pods) => {
+    const uids = pods.filter(isReady).map((pod) => pod.metadata.uid);
+    const current = uids.sort().join();
+    first ??= current;
+    if (current !== first) message.end();
+  });
 }
 
 /** @param {Subject} subject */

@@ -3,7 +3,7 @@
 // A message has its own watch of the object. That watch starts after the action, so the message is
 // never judged by a state from before the action.
 
-import { checkWritable } from "./api.js";
+import { ApiError, checkWritable } from "./api.js";
 import { RECONNECTED, alertLine, h } from "./dom.js";
 import { followObject } from "./watch.js";
 
@@ -88,8 +88,9 @@ export class ActionReport {
   /**
    * Runs an action, and replaces the report of the previous action.
    * @param {Work} work
+   * @param {(message: Message) => void} [followCause] Ends an error whose cause lies outside the object.
    */
-  async run(work) {
+  async run(work, followCause) {
     clear(this.error);
     clear(this.outcome);
     try {
@@ -98,12 +99,22 @@ export class ActionReport {
       if (!outcome) return;
       new Message(this.outcome, outcome.content, this.signal).keepWhileUnchanged(this.target, outcome.about);
     } catch (/** @type {any} */ error) {
-      const message = new Message(this.error, error.message, this.signal);
+      const message = new Message(this.error, describeFailure(error), this.signal);
       message.keepWhileUnchanged(this.target);
+      if (error instanceof ApiError) followCause?.(message);
       if (error.name === "ConnectionError")
         addEventListener(RECONNECTED, () => message.end(), { signal: message.signal });
     }
   }
+}
+
+/**
+ * The cause of a server's error can end unseen, for example when a program begins to listen. So the text has a time.
+ * @param {Error} error
+ */
+function describeFailure(error) {
+  if (!(error instanceof ApiError)) return error.message;
+  return `The attempt at ${new Date().toLocaleTimeString()} failed: ${error.message}`;
 }
 
 /** @param {Element} line */
