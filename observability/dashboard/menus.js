@@ -55,6 +55,9 @@ export function startMenus() {
   namespaceMenu.onfocus = () => Promise.allSettled([fillNamespaces()]);
   kindMenu.onfocus = () => Promise.allSettled([discover().then(fillViews)]);
   rightsChanges.addEventListener("change", fillMenus);
+  // An entry gets its size only when it is offered.
+  const resized = new ResizeObserver(scrollToCurrentEntry);
+  for (const element of [nav, ...nav.children]) resized.observe(element);
 }
 
 /** Makes the menus match the address. */
@@ -62,6 +65,7 @@ export function updateMenus() {
   const { namespace = "", view = "" } = route();
   for (const entry of sections.flatMap((section) => section.entries))
     entry.ariaCurrent = entry.value === view ? "page" : null;
+  scrollToCurrentEntry();
   drawNamespaces();
   if (namespace !== filledFor) fillMenus();
 }
@@ -77,6 +81,14 @@ const openView = (view) => go({ view, only: "", open: "", tab: "" });
 /** @param {string} view */
 function drawEntry(view) {
   return h("button", { value: view, hidden: view !== "", onclick: () => openView(view) }, LABELS[view] ?? `${view}s`);
+}
+
+/** On a phone, the menu is a strip that scrolls sideways. The user may be at its end, to choose a kind. */
+function scrollToCurrentEntry() {
+  const entry = nav.querySelector("[aria-current]:not([hidden])");
+  if (!entry || document.activeElement === kindMenu) return;
+  const { left, width } = entry.getBoundingClientRect();
+  nav.scrollLeft += left + width / 2 - nav.clientWidth / 2;
 }
 
 async function fillMenus() {
