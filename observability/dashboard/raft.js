@@ -121,7 +121,7 @@ function drawCard({ name, isServing, answers, raft }) {
   const values = [
     ...row("Term", raft?.term),
     ...row("Last log index", raft?.lastIndex),
-    ...row("Committed index", raft?.committedIndex),
+    ...row("Applied index", raft?.committedIndex),
   ];
   return h(
     "section.raft-master",
