@@ -3,7 +3,7 @@
 // The page has no YAML parser, so the server parses each text. The answers have the form of those from
 // `skiffctl dashboard`.
 
-import { discover, pathOf, request } from "./api.js";
+import { checkWritable, discover, pathOf, request } from "./api.js";
 
 /**
  * @import {Result} from "./apply.js"
@@ -47,6 +47,7 @@ export async function saveDirectly(path, original, body) {
 
 /** Applies each document on the server. @param {{text: string, namespace: string, dryRun: boolean}} action */
 export async function applyDirectly({ text, namespace: chosen, dryRun }) {
+  checkWritable();
   const manifests = splitDocuments(text).map(identify);
   if (!manifests.length) throw new Error("The text has no objects.");
   const prerequisites = manifests.filter((manifest) => PREREQUISITES.includes(manifest.kind));
