@@ -48,8 +48,13 @@ export function followObject(kind, namespace, name, { signal, line }, listener) 
     } catch (error) {
       // The account may not list the kind, or the kind itself has been deleted.
       if (!hasCode(error, 403, 404)) throw error;
-      report(await readObject(pathOf(kind, namespace, name), round));
-      await sleep(POLL_MILLIS, round);
+      // Each refusal makes the page read the account's rules again, so list again only if the object is missing.
+      let object;
+      do {
+        object = await readObject(pathOf(kind, namespace, name), round);
+        report(object);
+        await sleep(POLL_MILLIS, round);
+      } while (object && !round.aborted);
     }
   };
   return follow(signal, line, work, RELIST_MILLIS);
