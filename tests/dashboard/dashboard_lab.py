@@ -7,13 +7,11 @@ import signal
 from pathlib import Path
 
 from lab import STOP_SIGNALS, Lab
+from samples import SLEEP, container, deployment
 
 TARGET = Path(__file__).resolve().parents[2] / "target"
 SKIFF = Path(os.environ.get("SKIFF") or TARGET / "release/skiff").absolute()
 RESULTS = Path(os.environ.get("RESULTS") or TARGET / "dashboard").absolute()
-BUSYBOX = "skiff-example/busybox:latest"
-# This image has bash, less, top and vim.basic.
-TERMINAL_IMAGE = "skiff-test/terminal:v1"
 
 
 class DashboardLab(Lab):
@@ -61,12 +59,15 @@ class Account:
         self.run("apply", "-f", "-", given=manifests)
 
     def deploy(self, name, replicas=1):
-        """Creates a Deployment whose pods only sleep. Its nodes ask no registry for the image."""
-        labels = {"app": name}
-        container = {"name": name, "image": BUSYBOX, "imagePullPolicy": "Never", "command": ["sleep", "3600"]}
-        pod = {"metadata": {"labels": labels}, "spec": {"containers": [container], "terminationGracePeriodSeconds": 0}}
-        spec = {"replicas": replicas, "selector": {"matchLabels": labels}, "template": pod}
-        self.apply(json.dumps({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec}))
+        """Creates a Deployment whose pods only sleep."""
+        self.apply(deployment(name, container(name, SLEEP), replicas=replicas))
+
+    def add_user(self, name, directory, namespace):
+        """Creates a user, and returns the user's account. Its servers stop with the servers of this account."""
+        self.lab.run("skiff", "user", "add", name, "-o", str(directory))
+        account = Account(self.lab, namespace, directory / f"{name}.kubeconfig")
+        account.servers = self.servers
+        return account
 
     def field(self, object_name, path):
         """Returns a field of an object, as in `field("deploy/web", ".spec.replicas")`."""

@@ -113,6 +113,14 @@ class Page:
         parts = urlsplit(address)
         self.driver.get(parts._replace(fragment=urlencode(dict(parse_qsl(parts.fragment)) | route)).geturl())
 
+    def open_object(self, account, kind, name, tab="", address=None, **route):
+        """Opens the panel of an object in the account's namespace. Without an `address`, it starts a dashboard."""
+        self.open(address or account.start_dashboard(), open=f"{kind}/{account.namespace}/{name}", tab=tab, **route)
+
+    def reload(self):
+        """Starts a reload. Selenium's own reload would wait for the answer to the browser's question."""
+        self.run("setTimeout(() => location.reload())")
+
     def resize(self, width, height):
         viewport = {"width": width, "height": height}
         self.driver.browsing_context.set_viewport(context=self.driver.current_window_handle, viewport=viewport)

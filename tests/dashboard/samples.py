@@ -1,13 +1,15 @@
-"""Manifests for the tests of the overview, the lists and the panel."""
+"""Manifests for the tests. No pod makes its node ask a registry for an image."""
 
 import json
 from pathlib import Path
 
-from dashboard_lab import BUSYBOX
-
+BUSYBOX = "skiff-example/busybox:latest"
+# This image has bash, less, top and vim.basic.
+TERMINAL_IMAGE = "skiff-test/terminal:v1"
 GUESTBOOK = Path(__file__).resolve().parents[2] / "examples/guestbook"
 MAX_LABEL = 63
 SERVE = "echo serving; exec httpd -f -p 8080 -h /etc"
+SLEEP = "exec sleep 3600"
 CRASH = "echo the database is missing; exit 3"
 
 
@@ -33,9 +35,10 @@ def oversized_pod(name):
     return pod(name, container("main", resources={"requests": {"cpu": "500"}}))
 
 
-def deployment(name, *containers, **spec):
+def deployment(name, *containers, replicas=1, **spec):
     template = {"metadata": {"labels": {"app": name}}, "spec": pod_spec(containers, spec)}
-    return manifest("apps/v1", "Deployment", name, spec={"selector": {"matchLabels": {"app": name}}, "template": template})
+    selector = {"matchLabels": {"app": name}}
+    return manifest("apps/v1", "Deployment", name, spec={"replicas": replicas, "selector": selector, "template": template})
 
 
 def service(name, app, target_port=8080):

@@ -5,8 +5,9 @@ import signal
 from urllib.parse import urlsplit
 
 import pytest
-from dashboard_lab import BUSYBOX, Account
+from dashboard_lab import Account
 from page import stays
+from samples import BUSYBOX
 from wire import SLOWDOWN
 
 NO_ANSWER = "The master does not answer."
@@ -71,6 +72,22 @@ def test_a_view_that_is_opened_while_the_master_is_down_recovers(page, owner, pr
     page.see("aside .tab", BUSYBOX)
     page.see_no("#link p")
     assert page.errors() == []
+
+
+def test_apply_behind_a_proxy_does_not_wait_for_the_master(page, owner):
+    page.open(owner.start_kubectl_proxy())
+    page.click("#apply")
+    page.fill("aside textarea", "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: late\n")
+    owner.lab.lab("stop", "master-1")
+    page.see("#link", NO_ANSWER)
+    page.click("aside [value=Apply]")
+    page.see("aside .error", f"{NO_ANSWER} Nothing was changed.")
+
+    owner.lab.lab("start", "master-1")
+    page.see_no("#link p")
+    page.until_answered()
+    assert owner.run("get", "configmap/late", "--ignore-not-found") == ""
+    page.see("aside textarea", "name: late")
 
 
 def test_a_page_that_is_loaded_while_the_master_is_down_recovers(page, owner):

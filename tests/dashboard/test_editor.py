@@ -4,7 +4,7 @@ import base64
 import json
 
 import pytest
-from dashboard_lab import BUSYBOX
+from samples import BUSYBOX
 from selenium.webdriver import Keys
 
 EDITOR = "textarea.editor"
@@ -43,7 +43,7 @@ def config_map(name, data="{}", namespace=""):
 
 
 def open_yaml(page, admin, kind, address=None):
-    page.open(address or admin.start_dashboard(), open=f"{kind}/{admin.namespace}/web", tab="YAML")
+    page.open_object(admin, kind, "web", "YAML", address)
     if kind == "Secret":
         page.click("[value=Show]")
     page.see("[value=Save]")
@@ -117,7 +117,8 @@ def test_the_text_follows_its_object_and_an_edit_survives(page, admin):
     edit(page, "size: small", "size: large")
     page.see("aside [role=status]", "kept while this tab is open")
     admin.run("patch", "configmap/web", "-p", '{"data": {"color": "blue"}}')
-    page.run("document.body.classList.add('before'); setTimeout(() => location.reload())")
+    page.run("document.body.classList.add('before')")
+    page.reload()
     page.answer(yes=True)
     page.see("body:not(.before)")
     page.see(".outdated", "has changed")

@@ -23,6 +23,9 @@ OVERFLOWING = """
     const describe = (element) => `${element.localName}.${element.className}`;
     const measure = () => done([...document.querySelectorAll(selector)].filter(overflows).map(describe));
     requestAnimationFrame(() => requestAnimationFrame(measure))"""
+IS_CURRENT_ENTRY_IN_VIEW = """
+    const { left, right } = document.querySelector("nav [aria-current]").getBoundingClientRect();
+    return left >= 0 && right <= innerWidth"""
 # What each tab shows when it has its data.
 TAB_CONTENTS = {
     "Trace": ".verdict",
@@ -89,6 +92,16 @@ class Album:
             self.page.see(".tabs [aria-current]", tab)
             self.page.see(TAB_CONTENTS[tab])
             self.add(f"{kind}-{tab}")
+
+
+def test_the_menu_of_a_phone_scrolls_to_the_current_entry(admin, page):
+    page.resize(*PHONE)
+    address = admin.start_dashboard()
+    # The first address loads the page, and the others navigate within it.
+    for view in ["Event", "Pod", "Secret"]:
+        page.open(address, view=view)
+        page.see(f"nav [value={view}][aria-current]")
+        page.until(lambda: page.run(IS_CURRENT_ENTRY_IN_VIEW), f"the entry {view} in view")
 
 
 def test_nothing_overflows_sideways(lab, admin, page):

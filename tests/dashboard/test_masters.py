@@ -73,6 +73,7 @@ def test_the_view_stays_live_without_a_majority(page, owner):
     page.open(owner.start_dashboard(), view="raft")
     wait_for_leader(page, 3)
     survivor = serving_master(page)
+    assert page.texts(f"{card(survivor)} dt") == ["Term", "Last log index", "Applied index"]
     victims = [name for name in MASTERS if name != survivor]
     for victim in victims:
         owner.lab.lab("kill", "--power", victim)

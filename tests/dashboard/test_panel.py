@@ -1,7 +1,6 @@
 """The details panel: its buttons, its messages, and the tabs that follow an object."""
 
 import pytest
-from dashboard_lab import Account
 from page import eventually
 from samples import CRASH, container, deployment, manifest, pod, service
 from selenium.webdriver import Keys
@@ -13,15 +12,6 @@ REPLICAS = "input[aria-label=Replicas]"
 
 def press(page, label):
     page.click(f"aside button[value='{label}']")
-
-
-def open_object(page, account, kind, name, tab=""):
-    page.open(account.start_dashboard(), open=f"{kind}/{account.namespace}/{name}", tab=tab)
-
-
-def reload(page):
-    # Selenium's own reload would wait for the answer to the browser's question.
-    page.run("setTimeout(() => location.reload())")
 
 
 @pytest.fixture
@@ -41,10 +31,10 @@ def test_a_drain_asks_before_a_reload_and_its_messages_end_with_their_state(admi
     page.see(".outcome", "Draining: 1 pod left. Keep this page open.")
     page.see(".outcome", "disruption budget")
 
-    reload(page)
+    page.reload()
     page.answer(yes=False)
     page.see(".outcome", "Draining")
-    reload(page)
+    page.reload()
     page.answer(yes=True)
     page.see(".outcome", "The drain stopped when the page was reloaded")
 
@@ -68,7 +58,7 @@ def test_scale_and_roll_back_report_their_own_results(admin, page):
     admin.apply(deployment("web"))
     admin.run("rollout", "status", "deploy/web")
     admin.run("set", "env", "deploy/web", "COLOUR=blue")
-    open_object(page, admin, "Deployment", "web", "Revisions")
+    page.open_object(admin, "Deployment", "web", "Revisions")
     page.see(".history", "Changes env")
 
     for wrong in ["99999999999", "-1", "1.5", ""]:
@@ -141,7 +131,7 @@ def test_the_question_before_a_deletion_names_what_else_is_deleted(admin, page):
 def test_a_service_follows_its_selector_and_opens_only_a_port_that_answers(admin, page):
     admin.apply(pod("web") + service("typo", "wbe", target_port=5000))
     admin.run("wait", "--for=condition=Ready", "pod/web")
-    open_object(page, admin, "Service", "typo", "Pods")
+    page.open_object(admin, "Service", "typo", "Pods")
     page.see("aside .note", "0 objects")
     admin.run("set", "selector", "svc/typo", "app=web")
     page.see("aside tbody tr", "web")
@@ -165,6 +155,18 @@ def test_a_service_follows_its_selector_and_opens_only_a_port_that_answers(admin
     admin.run("patch", "svc/typo", "--type=json", '--patch=[{"op": "remove", "path": "/spec/selector"}]')
     page.see("aside .note", "has no selector")
     page.see_no(".outcome")
+
+
+def test_an_error_of_open_has_a_time_and_ends_when_a_pod_becomes_ready(admin, page):
+    admin.apply(service("web", "web"))
+    page.open_object(admin, "Service", "web", "Summary")
+    press(page, "Open port 80")
+    page.see("aside .error", "has no ready pod")
+    assert page.errors()[0].startswith("The attempt at ")
+    page.until_answered()
+
+    admin.apply(pod("web"))
+    page.see_no("aside .error")
 
 
 @pytest.mark.main_path
@@ -205,7 +207,7 @@ def test_logs_events_and_usage_lead_to_the_crashing_container(admin, page):
 
 def test_a_log_follows_its_end_until_the_user_scrolls_up(admin, page):
     admin.apply(pod("talker", container("main", "yes 'a line that wraps in a narrow window' | head -200; while sleep 0.3; do date; done")))
-    open_object(page, admin, "Pod", "talker", "Logs")
+    page.open_object(admin, "Pod", "talker", "Logs")
     page.see(".log", "UTC")
 
     def is_at_end_after_new_lines():
@@ -220,17 +222,15 @@ def test_a_log_follows_its_end_until_the_user_scrolls_up(admin, page):
     assert not is_at_end_after_new_lines()
 
 
-def test_an_open_panel_follows_its_object_and_the_permissions(lab, admin, page, tmp_path):
-    lab.run("skiff", "user", "add", "guest", "-o", str(tmp_path))
-    guest = Account(lab, admin.namespace, tmp_path / "guest.kubeconfig")
-    guest.servers = admin.servers
+def test_an_open_panel_follows_its_object_and_the_permissions(admin, page, tmp_path):
+    guest = admin.add_user("guest", tmp_path, admin.namespace)
     for role in ["view", "edit"]:
         admin.run("create", "rolebinding", role, f"--clusterrole={role}", "--serviceaccount=skiff-users:guest")
     admin.apply(deployment("web"))
     admin.run("rollout", "status", "deploy/web")
     admin.run("rollout", "restart", "deploy/web")
     admin.run("rollout", "status", "deploy/web")
-    open_object(page, guest, "Deployment", "web", "Revisions")
+    page.open_object(guest, "Deployment", "web", "Revisions")
     page.see("aside button", "Roll back")
 
     admin.run("delete", "rolebinding/edit")

@@ -1,10 +1,9 @@
 """The Shell tab, with the programs of real containers."""
 
-import json
 import re
 
 import pytest
-from dashboard_lab import BUSYBOX, TERMINAL_IMAGE
+from samples import BUSYBOX, SLEEP, TERMINAL_IMAGE, container, pod
 from selenium.webdriver import ActionChains, Keys
 
 # The rows that lie inside the terminal's visible area.
@@ -16,22 +15,12 @@ VISIBLE_ROWS = """const area = document.querySelector(".terminal .screen")?.getB
 SPAN = """return [...document.querySelectorAll(".terminal .rows span")].findLast((span) => span.textContent === arguments[0])"""
 
 
-def container(name, image=BUSYBOX, **fields):
-    return {"name": name, "image": image, "imagePullPolicy": "Never", "command": ["sleep", "3600"], **fields}
-
-
-def create_pod(admin, *containers, annotations=None, **spec):
-    spec |= {"containers": containers, "terminationGracePeriodSeconds": 0}
-    metadata = {"name": "web", "annotations": annotations or {}}
-    admin.apply(json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}))
-
-
 def open_tab(page, admin):
-    page.open(admin.start_dashboard(), view="Pod", open=f"Pod/{admin.namespace}/web", tab="Shell")
+    page.open_object(admin, "Pod", "web", "Shell", view="Pod")
 
 
 def open_shell(page, admin, image=BUSYBOX):
-    create_pod(admin, container("main", image))
+    admin.apply(pod("web", container("main", SLEEP, image=image)))
     open_tab(page, admin)
     see_prompt(page)
 
@@ -194,7 +183,7 @@ def test_the_page_asks_before_it_ends_a_shell(page, admin):
     for way_out in ["aside .close", ".tabs [value=Summary]", "nav [value=Node]"]:
         page.click(way_out)
         assert "End the shell in container main?" in page.answer(yes=False)
-    page.run("setTimeout(() => location.reload())")
+    page.reload()
     page.answer(yes=False)
 
     page.click(".terminal")
@@ -207,9 +196,10 @@ def test_the_page_asks_before_it_ends_a_shell(page, admin):
 
 
 def test_the_shell_opens_in_the_default_container_and_explains_a_missing_sh(page, admin):
-    bare = container("bare", command=["sh", "-c", "rm /bin/sh; exec sleep 3600"])
-    named = container("named", env=[{"name": "WHO", "value": "the default"}])
-    create_pod(admin, bare, named, annotations={"kubectl.kubernetes.io/default-container": "named"})
+    bare = container("bare", f"rm /bin/sh; {SLEEP}")
+    named = container("named", SLEEP, env=[{"name": "WHO", "value": "the default"}])
+    admin.apply(pod("web", bare, named))
+    admin.run("annotate", "pod/web", "kubectl.kubernetes.io/default-container=named")
     admin.run("wait", "pod/web", "--for=condition=Ready")
     open_tab(page, admin)
     see_prompt(page)
@@ -225,7 +215,7 @@ def test_the_shell_opens_in_the_default_container_and_explains_a_missing_sh(page
 
 
 def test_the_shell_starts_with_its_container_and_ends_with_it(page, admin):
-    create_pod(admin, container("main"), schedulingGates=[{"name": "example.org/wait"}])
+    admin.apply(pod("web", container("main", SLEEP), schedulingGates=[{"name": "example.org/wait"}]))
     open_tab(page, admin)
     page.see(".shell-ending", "container main is not running")
     admin.run("patch", "pod/web", "-p", '{"spec": {"schedulingGates": null}}')

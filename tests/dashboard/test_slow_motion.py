@@ -1,7 +1,6 @@
 """Slow motion, as the teacher and the students see it."""
 
 import pytest
-from dashboard_lab import Account
 from samples import deployment, service
 
 STEP = "#slow button[value=Step]"
@@ -65,9 +64,7 @@ def test_step_looks_busy_until_it_has_an_answer(lab, teacher, page):
 
 
 def test_the_notice_of_a_student_follows_the_lab(lab, teacher, page, tmp_path):
-    lab.run("skiff", "user", "add", "pupil", "-o", str(tmp_path))
-    student = Account(lab, "pupil", tmp_path / "pupil.kubeconfig")
-    student.servers = teacher.servers
+    student = teacher.add_user("pupil", tmp_path, "pupil")
     page.open(student.start_dashboard())
     page.see(".card", "node-1")
 
