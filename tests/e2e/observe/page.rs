@@ -40,12 +40,14 @@ fn a_deployment_is_applied_scaled_and_entered() {
     step("shell, packets, logs, usage and events");
     browser.click(".paths .pod");
     browser.click(".tabs [value=Shell]");
-    browser.see(".terminal", "# ");
+    browser.see(".terminal .rows", "#");
     browser.fill(".terminal textarea", "wget -qO- web");
     browser.press("Enter");
     browser.see(".terminal", "<b>hello</b>");
     browser.see(".packets", "packet");
+    browser.eval("window.confirm = (text) => window.asked = text; window.open = () => {}");
     browser.click(".tabs [value=Logs]");
+    browser.until("asked.startsWith('End the shell in container web?')");
     browser.see(".log", "<b>hello</b>");
     let pod = browser.eval("document.querySelector('aside h1').textContent");
     namespace
@@ -74,7 +76,6 @@ fn a_deployment_is_applied_scaled_and_entered() {
     browser.until("[...document.querySelectorAll('main td')].every(one => one.getBoundingClientRect().right <= 360)");
 
     browser.resize(1400, 900);
-    browser.eval("window.confirm = (text) => window.asked = text; window.open = () => {}");
     roll_out_and_open(&mut browser, &namespace);
     edit_and_delete(&mut browser, &namespace);
     apply_with_and_without_skiffctl(&mut browser, &namespace);
@@ -95,17 +96,16 @@ fn search_and_save(browser: &mut Browser, pod: &str) {
 }
 
 fn apply_with_and_without_skiffctl(browser: &mut Browser, namespace: &Namespace<'_>) {
-    step("the action reaches the API server, as behind a plain proxy");
+    step("the page applies a text by itself, as behind a plain proxy");
     let head = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: plain}\n";
-    browser.eval("window.real = fetch; window.fetch = (path, options) => real(path.replace('/skiffctl', '/absent'), options)");
-    browser.click("#apply");
-    browser.see("aside h1", "Apply YAML");
-    browser.fill(".editor", &format!("{head}data: {{old: a}}"));
-    browser.click("aside .primary");
-    browser.see(".results", "in page applied");
+    let action = json!({"text": format!("{head}data: {{old: a}}"), "namespace": "page"});
+    let results =
+        browser.eval(&format!("import('/ui/direct.js').then((it) => it.applyDirectly({action}))"));
+    assert_eq!(results[0]["done"], "applied", "{results}");
 
     step("skiffctl removes a field of that apply");
-    browser.eval("window.fetch = real");
+    browser.click("#apply");
+    browser.see("aside h1", "Apply YAML");
     browser.fill(".editor", &format!("{head}data: {{new: b}}"));
     browser.click("aside .primary");
     browser.see(".results", "serverside-applied");
@@ -255,7 +255,7 @@ fn a_pod_is_found_among_a_thousand() {
     browser.see(".steps", "Assigned to hollow-");
 
     step("drain the pod's node");
-    browser.see("main .note", "1 object");
+    browser.see("main .note", "1 of 1000 objects match the filter");
     browser.eval("window.confirm = () => true");
     browser.click("main td[data-title=Node] button");
     browser.click("[value=Drain]");
