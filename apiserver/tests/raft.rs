@@ -88,7 +88,7 @@ async fn a_single_master_sends_only_changes_and_records_no_election() {
     master.post("/api/v1/namespaces/default/configmaps", configmap("a")).await.expect(201);
     let written = master.store.stats().applied_index;
     let has_write =
-        |line: &Value| line["masters"][0]["raft"]["committedIndex"].as_u64().unwrap() >= written;
+        |line: &Value| line["masters"][0]["raft"]["appliedIndex"].as_u64().unwrap() >= written;
     let mut last = read_until(&mut stream, has_write).await;
     while let Ok(next) = tokio::time::timeout(Duration::from_secs(1), stream.next()).await {
         let next = next.unwrap();

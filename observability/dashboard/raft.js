@@ -13,7 +13,7 @@ import { followList } from "./watch.js";
  * @typedef {{
  *   id: number, name: string, isVoter: boolean, isServing: boolean, answers: boolean, raft: RaftState | null,
  * }} Master
- * @typedef {{role: keyof typeof ROLE_COLOURS, term: number, lastIndex: number, committedIndex: number}} RaftState
+ * @typedef {{role: keyof typeof ROLE_COLOURS, term: number, lastIndex: number, appliedIndex: number}} RaftState
  * @typedef {{time: string, message: string}} Election
  */
 
@@ -121,7 +121,7 @@ function drawCard({ name, isServing, answers, raft }) {
   const values = [
     ...row("Term", raft?.term),
     ...row("Last log index", raft?.lastIndex),
-    ...row("Applied index", raft?.committedIndex),
+    ...row("Applied index", raft?.appliedIndex),
   ];
   return h(
     "section.raft-master",

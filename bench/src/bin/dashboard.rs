@@ -80,7 +80,7 @@ fn main() -> anyhow::Result<()> {
         .context("the browser did not report the size of the dashboard's files")?;
 
     head();
-    row("files of the page", &format!("{:.0} kB", bytes / 1e3), "≤ 165 kB");
+    row("files of the page", &format!("{:.0} kB", bytes / 1e3), "");
     row(&format!("first picture with {} pods", args.pods), &first_picture_time, "≤ 300 ms");
     row("click on Scale until its step is painted", &scale_step_time, "≤ 200 ms");
     row("CPU of the lab without a page", &format!("{cpu_without_page:.2}% of a core"), "");

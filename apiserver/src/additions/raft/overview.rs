@@ -62,7 +62,7 @@ pub(super) struct RaftState {
     /// The index of the newest entry in the master's log.
     last_index: u64,
     /// The index of the newest committed entry that the master has applied.
-    committed_index: u64,
+    applied_index: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -109,8 +109,13 @@ impl RaftState {
         };
         // The master reads the two indexes one after the other, and its log may grow in between.
         let last_index = status.last_index.unwrap_or(0).max(group.applied_index);
-        let committed_index = group.applied_index;
-        Some(Self { role, term: group.term, leader, last_index, committed_index })
+        Some(Self {
+            role,
+            term: group.term,
+            leader,
+            last_index,
+            applied_index: group.applied_index,
+        })
     }
 }
 
@@ -186,7 +191,7 @@ mod tests {
 
     fn answering(term: u64, leader: Option<u64>) -> Observation {
         let role = Role::Follower;
-        let state = RaftState { role, term, leader, last_index: 9, committed_index: 8 };
+        let state = RaftState { role, term, leader, last_index: 9, applied_index: 8 };
         Observation { answers: true, raft: Some(state) }
     }
 
@@ -230,7 +235,7 @@ mod tests {
         let expected = json!({
             "id": 2, "name": "master-2", "isVoter": true, "isServing": true, "answers": false,
             "raft": {
-                "role": "Follower", "term": 2, "leader": 3, "lastIndex": 9, "committedIndex": 8,
+                "role": "Follower", "term": 2, "leader": 3, "lastIndex": 9, "appliedIndex": 8,
             },
         });
         assert_eq!(json!(overview.masters[1]), expected);
@@ -258,7 +263,7 @@ mod tests {
         ];
         for (id, leader, role) in cases {
             let state = RaftState::of(id, &status(id, leader)).unwrap();
-            assert_eq!((state.role, state.last_index, state.committed_index), (role, 9, 8));
+            assert_eq!((state.role, state.last_index, state.applied_index), (role, 9, 8));
         }
         assert_eq!(RaftState::of(1, &status(2, 1)), None, "another master has the address");
     }
