@@ -90,7 +90,7 @@ async fn a_single_master_sends_only_changes_and_records_no_election() {
     let has_write =
         |line: &Value| line["masters"][0]["raft"]["appliedIndex"].as_u64().unwrap() >= written;
     let mut last = read_until(&mut stream, has_write).await;
-    while let Ok(next) = tokio::time::timeout(Duration::from_secs(1), stream.next()).await {
+    while let Ok(next) = tokio::time::timeout(scaled(Duration::from_secs(1)), stream.next()).await {
         let next = next.unwrap();
         assert_ne!(next, last);
         last = next;

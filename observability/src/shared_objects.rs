@@ -5,7 +5,9 @@
 //! by presenting the same version, so sharing shows nobody an additional object.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use crate::cluster::{Cluster, Key, Version};
 use crate::kind::Kind;
@@ -36,19 +38,19 @@ impl SharedObjects {
 
     /// Forgets an object that was deleted.
     pub fn forget(&self, key: &Key) {
-        self.lock().remove(key);
+        self.0.lock().remove(key);
     }
 
     /// Forgets the objects that no observer uses any more. Call this after dropping a [`Cluster`].
     pub fn forget_unused(&self) {
-        self.lock().retain(|_, object| object.strong_count() > 0);
+        self.0.lock().retain(|_, object| object.strong_count() > 0);
     }
 
     fn find_or_parse(&self, key: &Key, version: Version<'_>) -> serde_json::Result<Arc<Object>> {
         let Version { json, created, modified } = version;
         let revision = modified.revision;
         // The lock is held while parsing, because all observers receive a new version at once.
-        let mut objects = self.lock();
+        let mut objects = self.0.lock();
         let known = objects.get(key).and_then(Weak::upgrade);
         let known_revision = known.as_ref().map(|object| object.marks.modified.revision);
         if let Some(object) = known.filter(|_| known_revision == Some(revision)) {
@@ -63,10 +65,6 @@ impl SharedObjects {
             objects.insert(key.clone(), Arc::downgrade(&object));
         }
         Ok(object)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Weak<Object>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -93,6 +91,6 @@ mod tests {
 
         drop((first, replaying, second));
         shared.forget_unused();
-        assert!(shared.lock().is_empty());
+        assert!(shared.0.lock().is_empty());
     }
 }

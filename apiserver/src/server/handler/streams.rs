@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures::{FutureExt as _, StreamExt as _, sink, stream};
+use futures::{FutureExt as _, SinkExt as _, StreamExt as _, sink, stream};
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, header};
 use serde::{Deserialize, Serialize};
@@ -131,7 +131,8 @@ impl ServerState {
             outbox: outbox.clone(),
             tasks: HashMap::new(),
         };
-        let commands = sink::unfold(streams, OpenStreams::obey);
+        let commands =
+            sink::unfold(streams, OpenStreams::obey).sink_map_err(BadCommand::close_reason);
 
         tokio::select! {
             () = socket.run(messages.boxed(), Box::pin(commands)) => {}
@@ -218,6 +219,21 @@ fn is_dashboard_stream(info: &RequestInfo) -> bool {
     }
 }
 
+enum BadCommand {
+    Unknown,
+    RepeatedId,
+}
+
+impl BadCommand {
+    /// The reason that the client gets when its socket is closed.
+    fn close_reason(self) -> &'static str {
+        match self {
+            Self::Unknown => "a message must be the command open or cancel, as JSON",
+            Self::RepeatedId => "each stream needs its own id",
+        }
+    }
+}
+
 /// The streams of one socket. Dropping this value stops them all.
 struct OpenStreams {
     service: ApiService,
@@ -228,13 +244,12 @@ struct OpenStreams {
 
 impl OpenStreams {
     /// Carries out the client's `message`. An error closes the socket.
-    async fn obey(mut self, message: Bytes) -> Result<Self, &'static str> {
-        let command: Command = serde_json::from_slice(&message)
-            .map_err(|_| "a message must be the command open or cancel, as JSON")?;
+    async fn obey(mut self, message: Bytes) -> Result<Self, BadCommand> {
+        let command: Command = serde_json::from_slice(&message).map_err(|_| BadCommand::Unknown)?;
         self.tasks.retain(|_, task| !task.is_finished());
         match command {
             Command::Open { id, .. } if self.tasks.contains_key(&id) => {
-                return Err("each stream needs its own id");
+                return Err(BadCommand::RepeatedId);
             }
             Command::Open { id, path, accept } => {
                 if let Err(error) = self.open(id, &path, &accept) {

@@ -33,9 +33,14 @@ pub(super) fn is_guessed_success(container: &Container, gone_at: Timestamp) -> b
     finished.duration_since(gone_at) >= stop_timeout(container).saturating_sub(NOTICE_DELAY)
 }
 
-/// Whether one shutdown of Docker can explain that `container` has exited this long after its
+/// Whether one shutdown of Docker can explain that `container` has exited so long after its
 /// sandbox. If the delay is longer, the sandbox has died alone, and the container has run on.
-pub(super) fn is_within_one_shutdown(container: &Container, delay: SignedDuration) -> bool {
+pub(super) fn is_within_one_shutdown(
+    container: &Container,
+    sandbox_finished: Timestamp,
+    finished: Timestamp,
+) -> bool {
+    let delay = finished.duration_since(sandbox_finished);
     delay <= stop_timeout(container).saturating_add(SHUTDOWN_MARGIN)
 }
 

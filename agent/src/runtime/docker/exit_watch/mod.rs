@@ -322,8 +322,7 @@ impl Docker {
         for id in self.ids(&selector).await.ok()? {
             let sandbox = self.inspect(&id).await.ok()?;
             let State::Exited { finished: sandbox_finished, .. } = sandbox.state else { continue };
-            let delay = finished.duration_since(sandbox_finished);
-            if guessed_exit::is_within_one_shutdown(container, delay) {
+            if guessed_exit::is_within_one_shutdown(container, sandbox_finished, finished) {
                 gone_at = gone_at.min(sandbox_finished);
             }
         }
