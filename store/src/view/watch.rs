@@ -7,7 +7,8 @@
 
 use std::sync::Arc;
 
-use futures::future::select_all;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 
 use super::SharedStoreState;
@@ -211,8 +212,10 @@ async fn wait_until_woken(wake_rxs: &mut [WakeReceiver]) {
             let _ = wake_rx.changed().await;
         }
         several => {
-            let changes = several.iter_mut().map(|wake_rx| Box::pin(wake_rx.changed()));
-            let _ = select_all(changes).await;
+            // If the task wakes up for another reason, this set polls none of the receivers.
+            let mut changes: FuturesUnordered<_> =
+                several.iter_mut().map(WakeReceiver::changed).collect();
+            changes.next().await;
         }
     }
 }
