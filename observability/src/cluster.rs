@@ -113,6 +113,12 @@ impl Cluster {
         self.get(key).map(|object| object.marks.modified.revision)
     }
 
+    /// Returns when a container of a pod has started, or `None` if the container is not running.
+    pub fn running_since(&self, pod: &Key, container: &str) -> Option<jiff::Timestamp> {
+        let mut statuses = self.get(pod)?.all_container_statuses();
+        statuses.find(|status| status.name == container)?.state.running.as_ref()?.started_at
+    }
+
     /// Stores the next version of an object in this cache, and updates the object's history. The
     /// history records when the spec changed, and when the object reached states such as
     /// "scheduled" or "ready".

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::TraceOrDashboardRequest;
 use super::ask::{DiagnosticDataFetcher, SHORT_TIMEOUT};
-use super::logs::LogReadSchedule;
+use super::logs::{LogId, LogReadSchedule, LogWriter};
 use super::mirror::WatchedObjectCache;
 use super::reader::StoreReader;
 use super::trace::select_readable_kinds;
@@ -184,12 +184,12 @@ impl CallFollower {
         for (namespace, of_namespace) in &mut questions.by_namespace {
             let cluster =
                 self.namespaces.get(namespace).map_or(traced_cluster, |cache| &cache.cluster);
-            let revision = |pod: &str| cluster.revision(&Key::new(Kind::Pod, namespace, pod));
+            let find_writer = |log: &LogId| LogWriter::find(cluster, namespace, log);
             let answers = self.answers.by_namespace.get(namespace);
             let known_logs = answers.map_or(&no_logs, |answers| &answers.logs);
             let schedule = self.log_schedules.entry(namespace.clone()).or_default();
             of_namespace.logs =
-                schedule.choose_logs_to_read(&of_namespace.logs, &revision, known_logs);
+                schedule.choose_logs_to_read(&of_namespace.logs, &find_writer, known_logs);
         }
         Box::pin(async move {
             let mut answers = CallAnswers::default();

@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use skiff_observability::cluster::{Cluster, Key};
+use skiff_observability::kind::Kind;
 use tokio::time::Instant;
 
 use super::PACKET_POLL_PERIOD;
@@ -16,6 +18,8 @@ pub(super) const LOG_QUERY: &str = "tailLines=200&limitBytes=4194304";
 const MAX_LINE_BYTES: usize = 1000;
 /// The maximum number of bytes that are kept of a whole log.
 const MAX_TAIL_BYTES: usize = 32 << 10;
+/// The longest pause between the first two reads of a log.
+const MAX_FIRST_PAUSE: Duration = Duration::from_secs(60);
 
 /// The last part of a container's log, in which long lines are truncated.
 #[derive(Default)]
@@ -42,7 +46,7 @@ impl LogTail {
 
 /// Identifies a log by the pod's name, the container's name and a flag. The flag says whether the
 /// log is from the container's previous run.
-type LogId = (String, String, bool);
+pub(super) type LogId = (String, String, bool);
 /// The last part of each log, by pod name and container name.
 type LogTails = BTreeMap<(String, String), String>;
 
@@ -50,10 +54,30 @@ type LogTails = BTreeMap<(String, String), String>;
 /// polls the nodes repeatedly, and each poll reads only some of the logs.
 ///
 /// A log is read when its pod changes. However, no object changes when a waiting container prints
-/// more output. So a log is read again if it may still grow or did not arrive. The pause between
-/// these reads doubles each time.
+/// more output. So a log is read again if it may still grow or did not arrive. Each read costs
+/// a connection to the node and a request to Docker, and programs report most mistakes when they
+/// start. So the first pause is as long as the container has run, and each further pause is three
+/// times as long.
 #[derive(Default)]
 pub(super) struct LogReadSchedule(HashMap<(String, String), LastLogRead>);
+
+/// What the schedule must know about the container of a log.
+#[derive(Clone, Copy)]
+pub(super) struct LogWriter {
+    pod_revision: Option<u64>,
+    /// Zero if the container is not running.
+    uptime: Duration,
+}
+
+impl LogWriter {
+    pub(super) fn find(cluster: &Cluster, namespace: &str, (pod, container, _): &LogId) -> Self {
+        let pod = Key::new(Kind::Pod, namespace, pod);
+        let started_at = cluster.running_since(&pod, container);
+        let uptime = started_at.map(|time| jiff::Timestamp::now().duration_since(time));
+        let uptime = uptime.and_then(|uptime| uptime.try_into().ok()).unwrap_or_default();
+        Self { pod_revision: cluster.revision(&pod), uptime }
+    }
+}
 
 struct LastLogRead {
     /// The pod's revision when its log was last read.
@@ -73,18 +97,18 @@ impl LastLogRead {
 
 impl LogReadSchedule {
     /// Chooses which of the `wanted` container logs the next poll of the nodes must read. Records
-    /// these logs as read. `revision` returns the current revision of a pod.
+    /// these logs as read.
     pub(super) fn choose_logs_to_read(
         &mut self,
         wanted: &[LogId],
-        revision: &dyn Fn(&str) -> Option<u64>,
+        find_writer: &dyn Fn(&LogId) -> LogWriter,
         known: &LogTails,
     ) -> Vec<LogId> {
         let mut earlier = std::mem::take(&mut self.0);
         let mut chosen = Vec::new();
         for log @ (pod, container, previous) in wanted {
             let name = (pod.clone(), container.clone());
-            let revision = revision(pod);
+            let LogWriter { pod_revision: revision, uptime } = find_writer(log);
             let is_final = *previous && known.contains_key(&name);
             let read_now = |pause| LastLogRead {
                 revision,
@@ -93,9 +117,9 @@ impl LogReadSchedule {
                 is_in_this_round: true,
             };
             let read = match earlier.remove(&name).filter(|last| last.revision == revision) {
-                None => read_now(PACKET_POLL_PERIOD),
+                None => read_now(uptime.clamp(PACKET_POLL_PERIOD, MAX_FIRST_PAUSE)),
                 Some(last) if !is_final && last.is_pause_over() => {
-                    read_now(last.pause.saturating_mul(2))
+                    read_now(last.pause.saturating_mul(3))
                 }
                 Some(last) => LastLogRead { is_in_this_round: false, ..last },
             };
@@ -140,12 +164,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_log_that_may_grow_is_read_again_and_ever_more_rarely() {
-        for (previous, expected) in [(true, vec![0]), (false, vec![0, 3, 9, 21, 45, 93])] {
+        for (previous, uptime_seconds, expected) in [
+            (true, 0, vec![0]),
+            (false, 0, vec![0, 3, 12, 39]),
+            (false, 12, vec![0, 12, 48]),
+            (false, 9000, vec![0, 60]),
+        ] {
+            let uptime = Duration::from_secs(uptime_seconds);
+            let writer = LogWriter { pod_revision: Some(1), uptime };
             let (wanted, known) = wanted_and_known_logs(&["a"], previous);
             let mut schedule = LogReadSchedule::default();
             let mut reads = Vec::new();
             for second in (0..100).step_by(3) {
-                if !schedule.choose_logs_to_read(&wanted, &|_| Some(1), &known).is_empty() {
+                if !schedule.choose_logs_to_read(&wanted, &|_| writer, &known).is_empty() {
                     reads.push(second);
                 }
                 tokio::time::advance(PACKET_POLL_PERIOD).await;
@@ -158,9 +189,10 @@ mod tests {
     async fn a_change_of_one_pod_leaves_the_logs_of_the_others() {
         let (wanted, known) = wanted_and_known_logs(&["a", "b", "c"], false);
         let mut schedule = LogReadSchedule::default();
-        assert_eq!(schedule.choose_logs_to_read(&wanted, &|_| Some(1), &LogTails::new()), wanted);
-        let revision = |pod: &str| Some(if pod == "a" { 2 } else { 1 });
-        assert_eq!(schedule.choose_logs_to_read(&wanted[..2], &revision, &known), wanted[..1]);
+        let writer = |revision| LogWriter { pod_revision: Some(revision), uptime: Duration::ZERO };
+        assert_eq!(schedule.choose_logs_to_read(&wanted, &|_| writer(1), &LogTails::new()), wanted);
+        let changed = |(pod, ..): &LogId| writer(if pod == "a" { 2 } else { 1 });
+        assert_eq!(schedule.choose_logs_to_read(&wanted[..2], &changed, &known), wanted[..1]);
         assert_eq!(schedule.logs_to_carry_over(known), wanted_and_known_logs(&["b"], false).1);
     }
 }

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep_until};
 use super::ask::DiagnosticDataFetcher;
 use super::calls::CallFollower;
 use super::explanations::ExplanationRetry;
-use super::logs::LogReadSchedule;
+use super::logs::{LogId, LogReadSchedule, LogWriter};
 use super::mirror::{ObjectSelection, REPLAYED_REVISIONS, WatchedObjectCache};
 use super::permissions::{Permission, UsedPermissions};
 use super::reader::StoreReader;
@@ -254,10 +254,8 @@ impl ObjectToTrace {
                     advanced = mirror.apply_next_changes() => break advanced.ok()?,
                     () = explanation_retry.wait_until_due() => break,
                     () = sleep_until(next_round_at), if may_ask => {
-                        let revision = |pod: &str| {
-                            mirror.cluster.revision(&Key::new(Kind::Pod, namespace, pod))
-                        };
-                        let logs = schedule.choose_logs_to_read(&wanted.logs, &revision, &answers.logs);
+                        let find_writer = |log: &LogId| LogWriter::find(&mirror.cluster, namespace, log);
+                        let logs = schedule.choose_logs_to_read(&wanted.logs, &find_writer, &answers.logs);
                         let questions = Questions { logs, ..wanted.clone() };
                         let own_poll = fact_collector.fetch_data_for_trace(namespace, questions);
                         polled_call_questions = call_questions.clone();
