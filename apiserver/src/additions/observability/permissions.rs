@@ -33,7 +33,8 @@ pub(super) struct Permission {
 impl Permission {
     pub(super) fn on_kind(verb: &'static str, kind: Kind, namespace: &str) -> Self {
         let namespace = if kind.is_namespaced() { namespace } else { "" };
-        let (group, resource) = (kind.group(), kind.plural());
+        let group = kind.group();
+        let resource = kind.plural();
         Self { verb, group, resource, subresource: "", namespace: namespace.to_owned() }
     }
 
