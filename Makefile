@@ -151,7 +151,7 @@ sim: ## Simulate groups of masters and their faults: make sim SEEDS=N [FROM=SEED
 
 transcript: ## Run a Raft script like those in store/src/core/scripts/, and print its transcript: make transcript SCRIPT=FILE
 	@[ -f "$(SCRIPT)" ] || { echo "SCRIPT must name a file, as in: make transcript SCRIPT=store/src/core/scripts/election.txt" >&2; exit 2; }
-	@SKIFF_SCRIPT="$$(realpath "$(SCRIPT)")" $(CARGO) test --no-default-features -p skiff-store --lib scripts::print_transcript -- --ignored --nocapture --quiet
+	@SKIFF_SCRIPT="$$(realpath "$(SCRIPT)")" $(CARGO) test -p skiff-store --lib scripts::print_transcript -- --ignored --nocapture --quiet
 
 faults: build ## Real masters killed, paused, cut off and out of disk: make faults [SECONDS=600] [ROUNDS=200] [SEED=N]
 	SKIFF_FAULT_SECONDS=$(or $(SECONDS),600) SKIFF_KILL_ROUNDS=$(or $(ROUNDS),200) $(if $(SEED),SKIFF_FAULT_SEED=$(SEED)) \
@@ -255,7 +255,7 @@ upgrade: ## Upgrade a lab under load from the released commit, and go back: make
 	@old=$$(scripts/build-release $(RELEASED)) && TEST_OLD_PROGRAM=$$old $(MAKE) --no-print-directory e2e TESTS=upgrade
 
 doc: ## API documentation with warnings denied, and its examples
-	RUSTDOC="$(CURDIR)/scripts/rustdoc" $(WRAPPED_CARGO) test --workspace --no-default-features --doc --quiet
+	RUSTDOC="$(CURDIR)/scripts/rustdoc" $(WRAPPED_CARGO) test --workspace --doc --quiet
 
 schemas: ## Compare the stored schemas with those of k8s-openapi; SKIFF_UPDATE_SCHEMAS=1 writes them again
 	$(WRAPPED_CARGO) test -p skiff-codec --lib --features compare-schemas

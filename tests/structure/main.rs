@@ -9,7 +9,6 @@ mod errors;
 mod features;
 mod generated;
 mod layers;
-mod manifests;
 mod manual;
 mod metrics;
 mod one_of_each;
