@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::{FutureExt as _, TryFutureExt as _};
-use skiff_ip::Cidrs;
 use skiff_pod_network::{self as network, PodNetwork};
+use skiff_util::ip::Cidrs;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
@@ -272,7 +272,7 @@ impl<'a> Agent<'a> {
         let space =
             DiskSpace::new(&config.data_dir, config.thresholds.clone(), Some(self.runtime.clone()));
         let serving = server::run_with_options(
-            skiff_http::Listeners::with_private(listener, skiff_ip::Family::V4.private()),
+            skiff_http::Listeners::with_private(listener, skiff_util::ip::Family::V4.private()),
             settings,
             client.clone(),
             issuer,
@@ -539,8 +539,8 @@ fn open_data_dir(config: &Config) -> anyhow::Result<Option<ManifestDir>> {
     for name in ["pods", "agent", "network"] {
         let dir = config.data_dir.join(name);
         // Another part of the node may have created the directory a moment ago.
-        skiff_files::private::create_dir(&dir)
-            .and_then(|()| skiff_files::private::close_unless_link(&dir))
+        skiff_util::files::private::create_dir(&dir)
+            .and_then(|()| skiff_util::files::private::close_unless_link(&dir))
             .with_context(|| format!("cannot create {}", dir.display()))?;
     }
     let manifests = config.static_pods.as_ref().map(|path| {

@@ -6,19 +6,23 @@
 
 use std::any::Any;
 
-use skiff_panics::Work;
+use skiff_util::panics::Work;
 use tokio::task::{JoinError, JoinHandle};
 
 type BoxedOutput = Box<dyn Any + Send>;
 
-/// Runs `run` on a blocking thread with [`skiff_panics::spawn_blocking`]. If `run` panics, the
+/// Runs `run` on a blocking thread with [`skiff_util::panics::spawn_blocking`]. If `run` panics, the
 /// future returns an error.
 pub(crate) fn spawn_catching_panics<T: Send + 'static>(
     work: Work,
     object: &'static str,
     run: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> {
-    downcast_task_output(skiff_panics::spawn_blocking(work, object, box_closure_and_output(run)))
+    downcast_task_output(skiff_util::panics::spawn_blocking(
+        work,
+        object,
+        box_closure_and_output(run),
+    ))
 }
 
 /// Runs `run` on a blocking thread with [`tokio::task::spawn_blocking`]. If `run` panics, the

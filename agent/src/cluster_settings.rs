@@ -14,7 +14,7 @@ use kube::Client;
 use kube::runtime::watcher;
 use skiff_api::cluster_settings::{ClusterSettings, NAME, NAMESPACE};
 use skiff_client::{Api, Change, Reflector};
-use skiff_files::Access;
+use skiff_util::files::Access;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -45,7 +45,7 @@ pub fn remembered_masters(data_dir: &Path) -> Vec<SocketAddr> {
 /// Reads the settings from a master. If no master responds, reads the node's local copy instead.
 pub async fn fetch(client: &Client, data_dir: &Path) -> anyhow::Result<ClusterSettings> {
     let copy = data_dir.join(LOCAL_COPY_FILE);
-    let deadline = skiff_clock::after(tokio::time::Instant::now(), FIRST_READ_TIMEOUT);
+    let deadline = skiff_util::clock::after(tokio::time::Instant::now(), FIRST_READ_TIMEOUT);
     loop {
         let response = tokio::time::timeout(ATTEMPT_TIMEOUT, read(client)).await;
         match response.unwrap_or_else(|elapsed| Err(elapsed.into())) {
@@ -104,7 +104,9 @@ pub async fn follow(
 /// able to start on a full disk in order to free space.
 fn save_local_copy(info: &ClusterSettings, copy: &Path) {
     let text = serde_json::to_vec(info).map_err(std::io::Error::from);
-    if let Err(error) = text.and_then(|text| skiff_files::ensure(copy, &text, Access::Private)) {
+    if let Err(error) =
+        text.and_then(|text| skiff_util::files::ensure(copy, &text, Access::Private))
+    {
         warn!(
             %error,
             file = %copy.display(),

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use skiff_files::{Access, is_same_place};
+use skiff_util::files::{Access, is_same_place};
 
 use crate::boot::boot_id;
 use crate::runtime::docker::{ContainerWithPodFiles, Docker};
@@ -89,7 +89,7 @@ fn check_original_has_no_running_pods(
              `skiff down --data-dir {quoted}`, and then copy again the files that they have \
              written since the first copy",
             dir = data_dir.display(),
-            quoted = skiff_advice::quote(data_dir)
+            quoted = skiff_util::advice::quote(data_dir)
         ),
         None => Ok(()),
     }
@@ -100,7 +100,7 @@ fn original_data_dir_in_use_error(data_dir: &Path, pod: &ContainerWithPodFiles) 
         "{} is a copy of {original}, whose pods still run; stop these pods with \
          `skiff down --data-dir {}`",
         data_dir.display(),
-        skiff_advice::quote(&pod.data_dir),
+        skiff_util::advice::quote(&pod.data_dir),
         original = pod.data_dir.display()
     )
 }
@@ -237,7 +237,7 @@ fn write_instance_file(data_dir: &Path, id: &str, docker_socket: &Path) -> std::
         "docker_socket": std::path::absolute(docker_socket)?.to_string_lossy(),
     })
     .to_string();
-    skiff_files::ensure(&data_dir.join(RECORD_FILE), text.as_bytes(), Access::Public)
+    skiff_util::files::ensure(&data_dir.join(RECORD_FILE), text.as_bytes(), Access::Public)
 }
 
 fn device_and_inode(dir: &Path) -> Option<String> {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use skiff_files::Access;
+use skiff_util::files::Access;
 
 use crate::config::instance_of;
 use crate::error::ignore_error_kind;
@@ -44,7 +44,7 @@ pub fn keep(data_dir: &Path, name: &str) -> io::Result<()> {
     if let Some(dir) = file.parent() {
         std::fs::create_dir_all(dir)?;
     }
-    skiff_files::replace(&file, format!("{name}\n").as_bytes(), Access::Public)?;
+    skiff_util::files::replace(&file, format!("{name}\n").as_bytes(), Access::Public)?;
     ignore_error_kind(
         io::ErrorKind::NotFound,
         std::fs::remove_file(previous_node_name_file(data_dir)),
@@ -70,7 +70,7 @@ pub fn last(data_dir: &Path) -> io::Result<Option<String>> {
 pub(crate) fn allow_new_node_name(data_dir: &Path) -> io::Result<()> {
     ignore_error_kind(
         io::ErrorKind::NotFound,
-        skiff_files::rename(&name_file(data_dir), &previous_node_name_file(data_dir)),
+        skiff_util::files::rename(&name_file(data_dir), &previous_node_name_file(data_dir)),
     )
 }
 

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use skiff_client::chain;
-use skiff_files::is_same_place;
 use skiff_hostnet::packet_counts;
 use skiff_pod_network as network;
+use skiff_util::files::is_same_place;
 
 use crate::cgroup::{HostCgroups, PodCgroups as _};
 use crate::config::Config;

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
-use skiff_files::tree::{self, Entry};
+use skiff_util::files::tree::{self, Entry};
 
 /// Disk use of a directory tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

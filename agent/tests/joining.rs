@@ -155,7 +155,7 @@ async fn logs_and_exec_work_through_the_api_server() {
 /// Moves the clock of the node and the API server by `days`. TLS verifies the server's certificate
 /// with the machine's real clock, so the tests must begin in the past.
 fn move_clock_by_days(days: i64) {
-    skiff_clock::move_clock(jiff::SignedDuration::from_hours(24 * days));
+    skiff_util::clock::move_clock(jiff::SignedDuration::from_hours(24 * days));
 }
 
 #[tokio::test]

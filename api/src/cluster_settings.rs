@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
-use skiff_ip::Cidrs;
+use skiff_util::ip::Cidrs;
 
 /// The namespace of the ConfigMap that contains the cluster settings.
 pub const NAMESPACE: &str = "kube-public";

@@ -17,7 +17,7 @@ pub const DEFAULT_PAUSE_LIMIT: Duration = Duration::from_secs(5);
 /// Parses a value of the annotation [`PAUSE_LIMIT`], such as `30s`. A bare number means seconds.
 pub fn parse_pause_limit(text: &str) -> Option<Duration> {
     let seconds = text.trim().parse().ok().map(Duration::from_secs);
-    seconds.or_else(|| skiff_duration::parse_lenient(text.trim()))
+    seconds.or_else(|| skiff_text::duration::parse_lenient(text.trim()))
 }
 
 /// One node's part of a snapshot.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use skiff_ip::Cidrs;
+use skiff_util::ip::Cidrs;
 
 /// Configuration of one API server.
 #[derive(Debug, Clone)]

@@ -187,7 +187,7 @@ pub fn patch(data: &[u8]) {
 /// follow in plain text after a zero byte, because a fuzzer rarely produces useful base64.
 pub fn admission_answer(data: &[u8]) {
     let mut parts = data.splitn(2, |byte| *byte == 0);
-    let Some(Ok(mut answer)) = parts.next().map(skiff_json::read) else { return };
+    let Some(Ok(mut answer)) = parts.next().map(skiff_text::json::read) else { return };
     if let Some(patch) = parts.next() {
         answer.put(&["response", "patch"], patch);
     }
@@ -205,7 +205,7 @@ pub fn admission_answer(data: &[u8]) {
 /// Fuzzes the handling of a conversion webhook's response, and checks that the converted objects
 /// keep their name and generation.
 pub fn conversion_answer(data: &[u8]) {
-    let Ok(answer) = skiff_json::read(data) else { return };
+    let Ok(answer) = skiff_text::json::read(data) else { return };
     let old =
         json!({"apiVersion": "a/v1", "kind": "K", "metadata": {"name": "n", "generation": 1}});
     for version in ["v1", "v1beta1"] {

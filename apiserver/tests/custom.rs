@@ -70,7 +70,7 @@ async fn wait_until_deleted(server: &Server, uri: &str) {
 #[tokio::test]
 async fn a_definition_that_causes_a_panic_is_read_again() {
     let server = start().await;
-    skiff_panics::plant(skiff_panics::Work::Controller, "/mishaps.a.example");
+    skiff_util::panics::plant(skiff_util::panics::Work::Controller, "/mishaps.a.example");
     let versions = json!([crd_version("v1", true, json!({"color": {"type": "string"}}))]);
     server.post(CRDS, namespaced_crd("mishaps", "Mishap", versions)).await.expect(201);
     server.post(CRDS, widgets_crd()).await.expect(201);

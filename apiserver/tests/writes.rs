@@ -214,7 +214,7 @@ spec:
     let request = http::Request::get(format!("{pods}/p")).header("accept", yaml);
     let answer = server.raw(request.body(axum::body::Body::empty()).unwrap()).await;
     let text = axum::body::to_bytes(answer.into_body(), usize::MAX).await.unwrap();
-    assert_eq!(skiff_yaml::read_untrusted(&text).unwrap().value, created);
+    assert_eq!(skiff_text::yaml::read_untrusted(&text).unwrap().value, created);
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use skiff_advice::{DATA_DIR, LAB_DIR, LEARN_DIR, as_root, program, quote};
+use skiff_util::advice::{DATA_DIR, LAB_DIR, LEARN_DIR, as_root, program, quote};
 
 use crate::published;
 

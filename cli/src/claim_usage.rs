@@ -36,7 +36,7 @@ pub(crate) async fn measure(
         Some((namespace, volume))
     };
     let claimed = volumes::list(client).await?.into_iter().filter_map(with_namespace);
-    let deadline = skiff_clock::after(Instant::now(), TIMEOUT);
+    let deadline = skiff_util::clock::after(Instant::now(), TIMEOUT);
     let measure = async |(namespace, volume): (String, PersistentVolume)| {
         let ask = async { Agent::new(client, home_among(&volume, nodes)?, &volume)?.usage().await };
         let bytes = timeout_at(deadline, ask).await.ok().and_then(Result::ok);

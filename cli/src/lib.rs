@@ -8,7 +8,7 @@
 
 // The printing macros of this crate replace the standard macros in all modules.
 #[macro_use]
-extern crate skiff_console as console;
+extern crate skiff_util;
 
 mod advice;
 mod claim_usage;
@@ -21,4 +21,5 @@ mod reference;
 pub mod skiff;
 pub mod skiffctl;
 
-use skiff_backup::volumes;
+use skiff_lifecycle::backup::volumes;
+use skiff_util::console;

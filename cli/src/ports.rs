@@ -167,7 +167,11 @@ mod tests {
             ("{port: 443, name: tcp-http}", "http://"),
             ("{port: 1, name: http, appProtocol: kubernetes.io/wss}", "https://"),
         ] {
-            assert_eq!(guess_url_scheme(&skiff_yaml::read(port).unwrap()), expected, "{port}");
+            assert_eq!(
+                guess_url_scheme(&skiff_text::yaml::read(port).unwrap()),
+                expected,
+                "{port}"
+            );
         }
     }
 }

@@ -134,9 +134,9 @@ impl Election {
                 && renewed.elapsed() < duration
             {
                 holder = Holder::Other(identity.to_owned());
-                due = Some(skiff_clock::after(renewed, duration));
+                due = Some(skiff_util::clock::after(renewed, duration));
             } else if let Err(error) = self.ensure_lease(&mut observed).await {
-                due = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
+                due = Some(skiff_util::clock::after(Instant::now(), RETRY_DELAY));
                 if is_conflict(&error) || is_already_exists(&error) {
                     continue;
                 }

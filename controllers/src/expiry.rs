@@ -50,7 +50,7 @@ impl ExpiringObject for PartialObjectMeta<Event> {
     const CONTROLLER: &'static str = "event-expiry";
 
     fn expires_at(&self) -> Option<Timestamp> {
-        creation_time(self).map(|created| skiff_clock::later(created, EVENT_LIFETIME))
+        creation_time(self).map(|created| skiff_util::clock::later(created, EVENT_LIFETIME))
     }
 }
 
@@ -79,11 +79,12 @@ impl ExpiringObject for CertificateSigningRequest {
                     "Approved" | "Denied" | "Failed" => FINISHED_CSR_LIFETIME,
                     _ => return None,
                 };
-                Some(skiff_clock::later(condition.last_update_time.as_ref()?.0, lifetime))
+                Some(skiff_util::clock::later(condition.last_update_time.as_ref()?.0, lifetime))
             })
             .min();
         expiry_by_conditions.or_else(|| {
-            creation_time(self).map(|created| skiff_clock::later(created, PENDING_CSR_LIFETIME))
+            creation_time(self)
+                .map(|created| skiff_util::clock::later(created, PENDING_CSR_LIFETIME))
         })
     }
 }
@@ -109,7 +110,7 @@ impl<K: ExpiringObject> ExpiryController<K> {
             if let Some(expires_at) = object.expires_at() {
                 tx.add_after(
                     Key::of(object.meta()),
-                    skiff_clock::left(expires_at, skiff_clock::now()),
+                    skiff_util::clock::left(expires_at, skiff_util::clock::now()),
                 );
             }
         });
@@ -124,7 +125,7 @@ impl<K: ExpiringObject> Controller for ExpiryController<K> {
     async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         let Some(object) = self.objects.get(key) else { return Ok(NextReconcile::OnChange) };
         let Some(expires_at) = object.expires_at() else { return Ok(NextReconcile::OnChange) };
-        let time_left = skiff_clock::left(expires_at, skiff_clock::now());
+        let time_left = skiff_util::clock::left(expires_at, skiff_util::clock::now());
         if !time_left.is_zero() {
             return Ok(NextReconcile::After(time_left));
         }

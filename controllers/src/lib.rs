@@ -23,7 +23,7 @@
 //! `apiserver/src/authz/bootstrap/controllers.rs`.
 
 // Many delays come from API objects and can be huge, so plain arithmetic could overflow. Add such a
-// delay to a time with `skiff_clock::after` or `skiff_clock::later`.
+// delay to a time with `skiff_util::clock::after` or `skiff_util::clock::later`.
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod workloads;
@@ -39,6 +39,7 @@ mod token_secrets;
 mod volume;
 
 mod additions;
+pub mod snapshot;
 
 mod election;
 mod framework;
@@ -50,7 +51,7 @@ mod without;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use skiff_ip::Cidrs;
+use skiff_util::ip::Cidrs;
 
 pub use self::additions::gateway::authority::public_names::can_be_public;
 pub use self::additions::gateway::users::{certificate_hosts, strip_to_class_and_hosts};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::bail;
-use skiff_panics::{Backoff, Work, guard, subtask};
+use skiff_util::panics::{Backoff, Work, guard, subtask};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -100,7 +100,7 @@ pub async fn run_with(
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let mask = config.node_cidr_mask;
-    if let Some(cluster) = config.cluster_cidr.get(skiff_ip::Family::V4)
+    if let Some(cluster) = config.cluster_cidr.get(skiff_util::ip::Family::V4)
         && (mask < cluster.prefix_len() || mask > 30)
     {
         bail!("the node CIDR mask is {mask}, but it must be from {} to 30", cluster.prefix_len());
@@ -332,7 +332,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_cache_that_panics_before_it_is_filled_starts_again() {
-        skiff_panics::plant(Work::Controller, "cache of jobs");
+        skiff_util::panics::plant(Work::Controller, "cache of jobs");
         let (client, requests) = crate::testing::fake_server([500]);
         let running = run(client, Config::default(), CancellationToken::new());
         assert!(tokio::time::timeout(Duration::from_secs(2), running).await.is_err());

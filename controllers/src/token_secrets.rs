@@ -104,7 +104,7 @@ fn plan_token_secret<'a>(
     let is_filled = has_ca
         && non_empty_value(secret, "token").and(non_empty_value(secret, "namespace")).is_some();
     let created = secret.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
-    let wait = ACCOUNT_TIMEOUT.saturating_sub(skiff_clock::elapsed(created, now));
+    let wait = ACCOUNT_TIMEOUT.saturating_sub(skiff_util::clock::elapsed(created, now));
     match account {
         _ if meta::is_deleting(&secret.metadata) => TokenSecretPlan::Keep,
         Some(_) if is_filled => TokenSecretPlan::Keep,
@@ -117,7 +117,7 @@ fn plan_token_secret<'a>(
         // lacks the cluster's CA certificate, only warn. The exception is a Secret that was created
         // after this controller started.
         None if !has_ca
-            && !(started..=skiff_clock::later(now, ACCOUNT_TIMEOUT)).contains(&created) =>
+            && !(started..=skiff_util::clock::later(now, ACCOUNT_TIMEOUT)).contains(&created) =>
         {
             TokenSecretPlan::Warn(
                 "no ServiceAccount has that name and uid; create the account, or delete the \
@@ -144,7 +144,7 @@ impl Controller for TokenSecrets {
         let Some(secret) = caches.token_secrets.get(key) else {
             return self.remove_secret_from_account(task).await.map(|()| NextReconcile::OnChange);
         };
-        let started = skiff_clock::earlier(skiff_clock::now(), self.started.elapsed());
+        let started = skiff_util::clock::earlier(skiff_util::clock::now(), self.started.elapsed());
         let started = meta::truncate_to_seconds(started);
         let plan =
             |account| plan_token_secret(&secret, account, &config.ca_pem, started, meta::now());

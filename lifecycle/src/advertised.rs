@@ -8,7 +8,7 @@ use anyhow::Context;
 use kube::Client;
 use skiff_agent::address;
 use skiff_apiserver::join::Purpose;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 /// The timeout for the request that reads a master's advertised address.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -59,7 +59,7 @@ pub fn warn_if_useless(ip: IpAddr) {
 /// address. There are two such addresses. One is the placeholder address of an offline machine. The
 /// other is the address that a hypervisor's NAT gives to every virtual machine.
 pub fn is_useless(ip: IpAddr) -> bool {
-    skiff_ip::is_offline(ip) || address::is_shared(ip)
+    skiff_util::ip::is_offline(ip) || address::is_shared(ip)
 }
 
 fn unreachable_address_warning(ip: IpAddr) -> Option<String> {

@@ -34,7 +34,8 @@ pub(crate) async fn wait_for_peer(
 ) -> Option<String> {
     let mut addresses = skiff_agent::address::all();
     addresses.extend([own_address.ip(), [127, 0, 0, 1].into()]);
-    let leaf = ca.issue(&Leaf::server("skiff", Vec::new(), addresses), skiff_clock::now()).ok()?;
+    let leaf =
+        ca.issue(&Leaf::server("skiff", Vec::new(), addresses), skiff_util::clock::now()).ok()?;
     let verifier = Arc::new(ClientVerifier::new(ca).ok()?);
     let config =
         tls::server_config(Arc::new(CurrentCertificate::new(&leaf).ok()?), verifier.clone());
@@ -42,7 +43,7 @@ pub(crate) async fn wait_for_peer(
     let listener = TcpListener::bind(own_address).await.ok()?;
     let read_peer_address = async |stream: TcpStream| {
         let stream = tls.accept(stream).await.ok()?;
-        verifier.verify(stream.get_ref().1.peer_certificates()?, skiff_clock::now()).ok()?;
+        verifier.verify(stream.get_ref().1.peer_certificates()?, skiff_util::clock::now()).ok()?;
         skiff_store::greeting_address(stream).await
     };
     let callers =

@@ -91,7 +91,7 @@ pub(crate) async fn send_join_request(
     client: &Client,
     request: &MasterJoin,
 ) -> anyhow::Result<JoinAnswer> {
-    let give_up = skiff_clock::after(Instant::now(), RETRY_PERIOD);
+    let give_up = skiff_util::clock::after(Instant::now(), RETRY_PERIOD);
     loop {
         let request = http::Request::post(JOIN_PATH)
             .header(http::header::CONTENT_TYPE, "application/json")
@@ -133,8 +133,9 @@ pub(crate) fn save_join_answer(
     answer: JoinAnswer,
 ) -> anyhow::Result<Option<PathBuf>> {
     let JoinAnswer { id, keys, cluster_cidr, service_cidr } = answer;
-    let known_keys =
-        keys.into_iter().filter(|(name, _)| skiff_files::data_dir::is_ours(&format!("pki/{name}")));
+    let known_keys = keys
+        .into_iter()
+        .filter(|(name, _)| skiff_util::files::data_dir::is_ours(&format!("pki/{name}")));
     let files = keys::KeyFiles::from_iter(known_keys.map(|(name, text)| (name, text.into_bytes())));
     let dir = pki::dir(data_dir);
     let store = store_dir(data_dir);

@@ -21,6 +21,8 @@ pub mod join;
 pub mod repair;
 pub mod start;
 
+pub mod backup;
+
 pub mod access;
 pub mod advertised;
 pub mod leader;

@@ -12,7 +12,7 @@ use anyhow::bail;
 use ipnet::IpNet;
 use skiff_api::cluster_settings::ClusterSettings;
 use skiff_hostnet::survey::{Used, overlap};
-use skiff_ip::{Cidrs, Family};
+use skiff_util::ip::{Cidrs, Family};
 
 /// The address ranges that the user has given in command-line flags.
 #[derive(Debug, Clone, Copy, Default)]

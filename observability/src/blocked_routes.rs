@@ -363,7 +363,7 @@ mod tests {
         "kind: Ingress, spec: {defaultBackend: {service: {name: web, port: {number: 80}}}}";
 
     fn object<T: serde::de::DeserializeOwned>(fields: &str) -> T {
-        let mut object: Value = skiff_yaml::read(&format!("{{{fields}}}")).unwrap();
+        let mut object: Value = skiff_text::yaml::read(&format!("{{{fields}}}")).unwrap();
         let metadata = object["metadata"].take();
         object["metadata"] = json!({"namespace": "a", "name": "web"});
         for (field, value) in metadata.as_object().into_iter().flatten() {

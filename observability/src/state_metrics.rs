@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use skiff_api::quantity::Quantity;
-use skiff_metrics::{Family, Labels};
+use skiff_util::metrics::{Family, Labels};
 
 use crate::kind::Kind;
 use crate::object::{Object, StringMap};
@@ -79,7 +79,7 @@ impl Page {
 
     /// Returns all collected samples in Prometheus' text format.
     pub fn finish(self) -> String {
-        skiff_metrics::page(self.families.into_values())
+        skiff_util::metrics::page(self.families.into_values())
     }
 
     fn add_pod_samples(&mut self, pod: &Object) {

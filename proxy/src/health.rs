@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, stream};
 use serde_json::json;
-use skiff_ip::{Cidrs, Family};
+use skiff_util::ip::{Cidrs, Family};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;

@@ -49,7 +49,7 @@ use skiff_hostnet::local_sets::LocalSets;
 use skiff_hostnet::notices::{Interest, RouteNotices};
 use skiff_hostnet::pace::Pace;
 use skiff_hostnet::{local, route, survey};
-use skiff_ip::{Cidrs, Family, Ips};
+use skiff_util::ip::{Cidrs, Family, Ips};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -314,13 +314,13 @@ pub async fn keep_routes(
                 // Route changes often come in bursts, so wait a moment before checking the routes.
                 // Wait longer if the routes had to be restored recently.
                 let back_off_ends = pace.next(Instant::now());
-                let burst_ends = skiff_clock::after(Instant::now(), DEBOUNCE_DELAY);
+                let burst_ends = skiff_util::clock::after(Instant::now(), DEBOUNCE_DELAY);
                 let check_at = back_off_ends.max(burst_ends);
                 // If an earlier check of the routes is already planned, keep its time.
                 next_check = Some(next_check.map_or(check_at, |planned| planned.min(check_at)));
                 continue;
             }
-            () = skiff_clock::sleep_until(next_check) => next_check = None,
+            () = skiff_util::clock::sleep_until(next_check) => next_check = None,
         }
         let mut repaired = false;
         for range in service_cidr.iter() {
@@ -333,7 +333,7 @@ pub async fn keep_routes(
                         "cannot update the route to the service range, so this host may be unable \
                          to reach service addresses; will retry"
                     );
-                    next_check = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
+                    next_check = Some(skiff_util::clock::after(Instant::now(), RETRY_DELAY));
                 }
             }
         }

@@ -49,7 +49,7 @@ use std::sync::{Arc, RwLock};
 use anyhow::Context as _;
 use kube::Client;
 use skiff_hostnet::nft;
-use skiff_ip::{Cidrs, Family, Ips};
+use skiff_util::ip::{Cidrs, Family, Ips};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 

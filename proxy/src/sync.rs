@@ -18,7 +18,7 @@ use skiff_client::chain;
 use skiff_hostnet::flows::{self, Judged};
 use skiff_hostnet::local_sets::LocalSets;
 use skiff_hostnet::nft::{self, NftError, Table};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 use tracing::{debug, warn};
 
 use crate::applied::{

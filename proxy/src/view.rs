@@ -20,7 +20,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1 as discovery;
 use skiff_api::{load_balancer, source_ranges};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 /// The default time-out of session affinity: three hours. It applies if a Service specifies no
 /// valid time-out.

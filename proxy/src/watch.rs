@@ -27,7 +27,7 @@ use skiff_hostnet::nft::NftError;
 use skiff_hostnet::notices::TableNotices;
 use skiff_hostnet::pace::Pace;
 use skiff_hostnet::passes;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -280,7 +280,7 @@ pub(crate) async fn run(
                 }
                 proxy.handle_damaged_table()?;
             }
-            () = skiff_clock::sleep_until(proxy.schedule.paused_until) => {
+            () = skiff_util::clock::sleep_until(proxy.schedule.paused_until) => {
                 proxy.schedule.paused_until = None;
             }
         }
@@ -352,7 +352,7 @@ impl RuleUpdateSchedule {
 
         let now = Instant::now();
         let back_off_ends = self.repair_back_off.next(now);
-        let burst_ends = skiff_clock::after(now, DEBOUNCE_DELAY);
+        let burst_ends = skiff_util::clock::after(now, DEBOUNCE_DELAY);
         let repair_time = back_off_ends.max(burst_ends);
 
         // If rule updates are already paused until a later time, keep that time.
@@ -362,7 +362,7 @@ impl RuleUpdateSchedule {
     /// Pauses the updates of the nftables rules after an update has failed, and doubles the length
     /// of the next pause.
     fn pause_after_failure(&mut self) {
-        self.paused_until = Some(skiff_clock::after(Instant::now(), self.retry_delay));
+        self.paused_until = Some(skiff_util::clock::after(Instant::now(), self.retry_delay));
         self.retry_delay = (self.retry_delay * 2).min(LONGEST_RETRY_DELAY);
     }
 }

@@ -21,8 +21,8 @@ use http_body_util::StreamBody;
 use kube::client::Body;
 use serde_json::{Value, json};
 use skiff_proxy::Config;
+use skiff_test_needs::netns::{Namespace, echo};
 use skiff_test_needs::{ROOT, scaled, skipped};
-use skiff_test_netns::{Namespace, echo};
 use tokio_util::sync::CancellationToken;
 
 /// The time within which the proxy must apply a change or make a repair. It is shorter than the

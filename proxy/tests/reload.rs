@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
+use skiff_test_needs::netns::Namespace;
 use skiff_test_needs::{ROOT, scaled, search_size, skipped};
-use skiff_test_netns::Namespace;
 use socket2::SockRef;
 
 use crate::support::{base_config, create_connected_pod, node_context};

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use crate::support::{base_config, node_context};
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
+use skiff_test_needs::netns::Namespace;
 use skiff_test_needs::{ROOT, skipped};
-use skiff_test_netns::Namespace;
 
 const SERVICES: u32 = 10_000;
 const CHANGES: u32 = 200;

@@ -15,8 +15,8 @@ use skiff_hostnet::connections::{self, Outcome};
 use skiff_proxy::host;
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
+use skiff_test_needs::netns::{Namespace, ask, echo};
 use skiff_test_needs::{ROOT, scaled, skipped};
-use skiff_test_netns::{Namespace, ask, echo};
 use tokio::sync::Mutex;
 
 const VIP: &str = "10.96.0.7:80";

@@ -42,7 +42,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use skiff_clock::after;
+use skiff_util::clock::after;
 
 use crate::changes::ClusterChangeKinds;
 use crate::cluster::PodInfo;

@@ -472,7 +472,7 @@ impl CheckpointWorker {
         }
         // Return free memory to the operating system. Saving may have freed a lot, because deleted
         // entries stay in memory until the next save.
-        skiff_malloc::trim();
+        skiff_util::malloc::trim();
         self.publish_disk_usage()?;
         Ok(JobOutcome { covered, saved_bytes: save_result.unwrap_or(0) })
     }

@@ -165,7 +165,7 @@ async fn a_restored_store_whose_snapshot_is_lost_does_not_start_empty() {
     let (path, ..) = back_up_during_writes(&store, dir.path()).await;
     store.close().await.unwrap();
     restore(&store_config(new.path()), &path).unwrap();
-    skiff_files::remove_tree(&new.path().join("store").join("snapshot")).unwrap();
+    skiff_util::files::remove_tree(&new.path().join("store").join("snapshot")).unwrap();
     let error = Store::open(store_config(new.path())).await.unwrap_err();
     assert!(
         matches!(&error, StoreError::Damaged(reason) if reason.contains("has no snapshot")),

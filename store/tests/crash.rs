@@ -146,7 +146,7 @@ fn nothing_acknowledged_is_lost() {
         if round % 3 == 2 {
             // Delete the state tree, which is only a copy that the store can rebuild. The tree may
             // not exist, if the child found it damaged and was killed before its first save.
-            let _ = skiff_files::remove_tree(&dir.path().join("state"));
+            let _ = skiff_util::files::remove_tree(&dir.path().join("state"));
         }
     }
     assert!(total > ROUNDS);

@@ -240,7 +240,7 @@ async fn damage_inside_the_log_is_not_taken_for_a_torn_write() {
     write_sample_data(&store, 300).await;
     store.close().await.unwrap();
     std::fs::remove_file(dir.path().join("log").join("CLOSED")).unwrap();
-    skiff_files::remove_tree(&dir.path().join("state")).unwrap();
+    skiff_util::files::remove_tree(&dir.path().join("state")).unwrap();
     let log = newest_file_with_suffix(&dir.path().join("log"), ".raftlog");
     let len = std::fs::metadata(&log).unwrap().len() as usize;
     for n in 2..14 {
@@ -271,7 +271,7 @@ async fn a_torn_last_batch_is_cut_off() {
     store.close().await.unwrap();
     std::fs::remove_file(dir.path().join("log").join("CLOSED")).unwrap();
     // Delete the state tree, because it contains the entry that the log is about to lose.
-    skiff_files::remove_tree(&dir.path().join("state")).unwrap();
+    skiff_util::files::remove_tree(&dir.path().join("state")).unwrap();
     let log = newest_file_with_suffix(&dir.path().join("log"), ".raftlog");
     let len = std::fs::metadata(&log).unwrap().len();
     std::fs::OpenOptions::new().write(true).open(&log).unwrap().set_len(len - 30).unwrap();
@@ -292,7 +292,7 @@ async fn a_damaged_snapshot_is_refused_when_it_is_needed() {
     let store = Store::open(StoreConfig::new(dir.path(), [5; 32])).await.unwrap();
     assert_eq!(revision_and_entries(&store), expected);
     store.close().await.unwrap();
-    skiff_files::remove_tree(&dir.path().join("state")).unwrap();
+    skiff_util::files::remove_tree(&dir.path().join("state")).unwrap();
     let error = Store::open(store_config(dir.path())).await.unwrap_err();
     assert!(error.to_string().contains("snapshot is damaged"), "{error}");
 }
@@ -320,7 +320,7 @@ async fn the_store_continues_without_space_for_a_snapshot() {
     // still running removes its own file.
     std::fs::read_dir(&snapshots)
         .unwrap()
-        .for_each(|file| skiff_files::remove_tree(&file.unwrap().path()).unwrap());
+        .for_each(|file| skiff_util::files::remove_tree(&file.unwrap().path()).unwrap());
     write_sample_data(&store, 800).await;
     wait_for_snapshot(&store, 801).await;
     let expected = revision_and_entries(&store);

@@ -35,7 +35,7 @@ async fn commit_for_every_key(store: &Store, write: impl Fn(Key) -> Write) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_burst_leaves_little_memory_behind() {
-    skiff_malloc::limit_arenas();
+    skiff_util::malloc::limit_arenas();
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { history_bytes: 1 << 20, ..StoreConfig::new(dir.path(), [1; 32]) };
     let store = Store::open(config).await.unwrap();

@@ -110,7 +110,7 @@ async fn snapshots_and_truncation_lose_nothing() {
         assert_eq!(store.stats().loaded_index, applied, "the store must start from the state tree");
         // Start again without the state tree, so that the store must load a snapshot.
         store.close().await.unwrap();
-        skiff_files::remove_tree(&dir.path().join("state")).unwrap();
+        skiff_util::files::remove_tree(&dir.path().join("state")).unwrap();
         let store = Store::open(config.clone()).await.unwrap();
         assert_eq!(visible_state(&store), expected);
         let loaded = store.stats().loaded_index;

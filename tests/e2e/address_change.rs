@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use skiff_test_netns::Namespace;
+use skiff_test_needs::netns::Namespace;
 use skiff_tests::{Cluster, eventually, step};
 
 const LIMIT: Duration = Duration::from_secs(60);

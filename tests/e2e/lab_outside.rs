@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use hickory_proto::op::Message;
 use hickory_proto::rr::{RData, Record, RecordType};
-use skiff_test_netns::Namespace;
+use skiff_test_needs::netns::Namespace;
 use skiff_tests::{Lab, eventually, need_root, run, step, words};
 
 use crate::bystanders::wait_for_kubectl_text;

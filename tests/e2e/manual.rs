@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use skiff_test_netns::Namespace;
+use skiff_test_needs::netns::Namespace;
 use skiff_tests::{Background, eventually, need_root, read_back, repository, run, skiff, step};
 use tempfile::TempDir;
 

@@ -42,7 +42,7 @@ fn each_accident_of_a_master_has_its_command() {
     run_lab_command(&lab, "stop master-3");
 
     step("a master without its store prints a repair command, which can be run twice");
-    skiff_files::remove_tree(&lab.path().join("master-3/store")).unwrap();
+    skiff_util::files::remove_tree(&lab.path().join("master-3/store")).unwrap();
     let error = skiff_on_master(&lab, "master-3", "server").refused();
     for _ in 0..2 {
         run(skiff(&words(error.split('`').nth(1).unwrap())[1..]), None).ok();
@@ -52,7 +52,7 @@ fn each_accident_of_a_master_has_its_command() {
 
     step("the first master loses its list of members, and rejoins when the other masters connect");
     run_lab_command(&lab, "stop master-1");
-    skiff_files::remove_tree(&lab.path().join("master-1/store")).unwrap();
+    skiff_util::files::remove_tree(&lab.path().join("master-1/store")).unwrap();
     std::fs::write(lab.path().join("master-1/store.json"), "").unwrap();
     skiff_on_master(&lab, "master-1", "member rejoin").ok();
     run_lab_command(&lab, "start master-1");

@@ -4,6 +4,7 @@
 //! Makefile sets `SKIFF_TEST_STRICT`, which makes such a test fail instead. To skip the test even
 //! then, list the requirement in `SKIFF_TEST_SKIP`, as in `SKIFF_TEST_SKIP=root,docker`.
 
+pub mod netns;
 mod port;
 mod time;
 

@@ -1,8 +1,8 @@
-//! Checks that the programs print only through `lib/console/`, which keeps users' text from
+//! Checks that the programs print only through `lib/util/src/console/`, which keeps users' text from
 //! controlling the terminal.
 
-/// The crates that import the printing macros of `lib/console/`.
-const PRINTING_CRATES: [&str; 2] = ["cli/src/", "cli/learn/src/"];
+/// The crates that import the printing macros of `lib/util/src/console/`.
+const PRINTING_CRATES: [&str; 2] = ["cli/src/", "cli/lab/src/learn/"];
 
 /// The files that may bypass the console, each with the reason why that is safe.
 const RAW_OUTPUT: &[(&str, &str)] = &[
@@ -21,8 +21,8 @@ const RAW_OUTPUT: &[(&str, &str)] = &[
     ("cli/src/skiffctl/troubleshooting/logs.rs", "prints a container's log"),
     ("gateway/control/src/startup_probe.rs", "prints only its own error"),
     ("gateway/dataplane/src/telemetry/access_log.rs", "prints to the log of a container"),
-    ("lib/files/src/output.rs", "prints an archive"),
-    ("lib/files/src/progress.rs", "prints only numbers"),
+    ("lib/util/src/files/output.rs", "prints an archive"),
+    ("lib/util/src/files/progress.rs", "prints only numbers"),
 ];
 
 #[test]
@@ -31,7 +31,7 @@ fn only_the_console_prints_text() {
     for (path, code) in crate::product_files() {
         // These are not part of the programs, or are the console itself.
         let is_exempt = path.ends_with("build.rs") && !path.contains("/src/");
-        if is_exempt || path.starts_with("lib/console/") {
+        if is_exempt || path.starts_with("lib/util/src/console/") {
             continue;
         }
         let has_macros = PRINTING_CRATES.iter().any(|prefix| path.starts_with(prefix));
@@ -40,7 +40,7 @@ fn only_the_console_prints_text() {
             found.push(path);
         }
     }
-    assert!(found.is_empty(), "print with the macros of lib/console/ in {found:#?}");
+    assert!(found.is_empty(), "print with the macros of lib/util/src/console/ in {found:#?}");
 }
 
 #[test]

@@ -81,10 +81,11 @@ fn reference_is_current() {
     let mut rows = BTreeMap::<&str, Vec<[String; 4]>>::new();
     let mut files = crate::product_files();
     files.retain(|(path, code)| {
-        let uses_metrics = code.contains("skiff_metrics::") || code.contains("prometheus::");
+        let uses_metrics = code.contains("skiff_util::metrics::") || code.contains("prometheus::");
         // Skip `state_metrics.rs`. Its metric names are computed, so the unit tests of `cli` list
         // them.
-        (uses_metrics || path.starts_with("lib/metrics/")) && !path.ends_with("/state_metrics.rs")
+        (uses_metrics || path.starts_with("lib/util/src/metrics/"))
+            && !path.ends_with("/state_metrics.rs")
     });
     for (path, code) in &files {
         for [name, kind, help] in metric_declarations(code) {

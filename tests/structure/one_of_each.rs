@@ -12,19 +12,19 @@ const ALLOWED_LOCATIONS: &[(&str, &str)] = &[
     ("http1::handshake", "lib/http/"),
     (".handshake(TokioIo", "lib/http/"),
     ("tonic::client", "lib/http/src/grpc.rs"),
-    ("Role::Server", "lib/websocket/"),
-    ("# TYPE", "lib/metrics/"),
-    ("TextEncoder", "lib/metrics/"),
-    ("unsafe_libyaml", "lib/yaml/"),
-    ("serde_saphyr", "lib/yaml/"),
-    ("serde_yaml::to_", "lib/yaml/src/config.rs"),
+    ("Role::Server", "lib/http/src/websocket/"),
+    ("# TYPE", "lib/util/src/metrics/"),
+    ("TextEncoder", "lib/util/src/metrics/"),
+    ("unsafe_libyaml", "lib/text/src/yaml/"),
+    ("serde_saphyr", "lib/text/src/yaml/"),
+    ("serde_yaml::to_", "lib/text/src/yaml/config.rs"),
     // Users' files must go through the YAML reader that has limits. This crate may use
     // `serde_yaml`, because it parses embedded YAML.
     ("serde_yaml::from_", "gateway/control/src/"),
-    ("\"ms\"", "lib/duration/"),
-    ("parse::<jiff::SignedDuration>", "lib/duration/"),
+    ("\"ms\"", "lib/text/src/duration.rs"),
+    ("parse::<jiff::SignedDuration>", "lib/text/src/duration.rs"),
     (r#"{"match":"#, "network/host/src/nft/"),
-    ("ClockWatch", "lib/clock/"),
+    ("ClockWatch", "lib/util/src/clock/"),
     ("apply_script", "network/"),
     ("\"contexts\"", "api/src/kubeconfig.rs"),
 ];
@@ -74,7 +74,7 @@ fn nothing_is_written_a_second_time() {
     assert!(!at_home.contains(&false), "each text still marks its original: {at_home:?}");
 }
 
-/// The crate in `lib/panics/` decides which work a panic stops, so no lock needs poisoning.
+/// The crate in `lib/util/src/panics/` decides which work a panic stops, so no lock needs poisoning.
 #[test]
 fn locks_are_not_poisoned() {
     // In these places, types of a released API contain the standard library's locks.
@@ -110,7 +110,7 @@ const INPUT_READERS: &[&str] = &[
     "cli/src/skiffctl/advanced/kustomize/",
     "cli/src/skiffctl/shared/output.rs",
     "cli/src/skiffctl/advanced/patch.rs",
-    "lib/yaml/",
+    "lib/text/src/yaml/",
 ];
 
 /// Files in those paths that may use strict parsers, because they read only Skiff's own output.
@@ -138,7 +138,7 @@ fn sleeps_until_wall_clock_time(code: &str) -> bool {
     let mut sleeps = ["sleep(", "sleep_until(", "timeout_at("]
         .into_iter()
         .flat_map(|call| code.split(call).skip(1));
-    has(&["Timestamp::now", "SystemTime::now", "skiff_clock::now", "meta::now"])
+    has(&["Timestamp::now", "SystemTime::now", "skiff_util::clock::now", "meta::now"])
         && has(&[
             "duration_since(",
             "duration_until(",
@@ -156,10 +156,13 @@ fn deadlines_of_the_wall_clock_have_one_timer() {
     assert!(sleeps_until_wall_clock_time("sleep(left(due, Timestamp::now()))"));
     for file in crate::files(|name| name.ends_with(".rs")) {
         let path = file.strip_prefix(crate::repository()).unwrap().to_str().unwrap();
-        if !["test", "bench/", "skiffctl/", "lib/clock/"].iter().any(|part| path.contains(part)) {
+        if !["test", "bench/", "skiffctl/", "lib/util/src/clock/"]
+            .iter()
+            .any(|part| path.contains(part))
+        {
             assert!(
                 !sleeps_until_wall_clock_time(&crate::read_product_code(&file)),
-                "{path}: Tokio's timers miss a suspend; wait for dates with skiff_clock::WallTimer"
+                "{path}: Tokio's timers miss a suspend; wait for dates with skiff_util::clock::WallTimer"
             );
         }
     }

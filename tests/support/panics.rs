@@ -9,8 +9,8 @@ use kube::api::{ListParams, LogParams};
 use kube::core::Request;
 use kube::{Api, Client, ResourceExt};
 use skiff_api::{gateway, mesh};
-use skiff_panics::{LOG_MESSAGE, METRIC};
 use skiff_test_needs::scaled;
+use skiff_util::panics::{LOG_MESSAGE, METRIC};
 
 /// The timeout for reading the log of a gateway or mesh proxy pod. It is short, because a test may
 /// have stopped the pod's node on purpose.

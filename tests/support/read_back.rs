@@ -11,8 +11,8 @@ use kube::core::{ApiResource, DynamicObject, Request};
 use kube::discovery::{Discovery, verbs};
 use kube::{Client, Config, Resource as _};
 use serde_json::Value;
+use skiff_test_needs::netns::run_in;
 use skiff_test_needs::scaled;
-use skiff_test_netns::run_in;
 
 /// The time within which a cluster must respond again after the faults of a test.
 const LIMIT: Duration = Duration::from_secs(60);

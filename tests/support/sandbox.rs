@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::net::IpAddr;
 
-use skiff_test_netns::run_in;
+use skiff_test_needs::netns::run_in;
 
 use crate::{Lab, docker, words};
 

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::Ipv4Net;
 use nix::net::if_::InterfaceFlags;
 use skiff_hostnet::local;
-use skiff_ip::Family;
 use skiff_pod_network::HOST_INTERFACE;
+use skiff_util::ip::Family;
 
 /// Name prefixes of the interfaces of pods and containers.
 const CONTAINER_INTERFACE_PREFIXES: [&str; 7] =

@@ -15,7 +15,7 @@ mod watch;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use anyhow::Context;
-use skiff_ip::{Cidrs, Family, Ips};
+use skiff_util::ip::{Cidrs, Family, Ips};
 
 use interfaces::{Reachability, ranked_addresses, stable_addresses};
 pub use interfaces::{all, beside, is_shared, reachable};

@@ -8,7 +8,7 @@ use anyhow::Context;
 use futures::StreamExt;
 use rtnetlink::{MulticastGroup, new_multicast_connection};
 use skiff_hostnet::local;
-use skiff_ip::{Family, is_offline};
+use skiff_util::ip::{Family, is_offline};
 use tokio::time::timeout;
 
 use super::{all, beside, best_address, default_route_address, is_shared, own_in, towards};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use skiff_api::quantity::Quantity;
-use skiff_ip::{Cidrs, Ips};
+use skiff_util::ip::{Cidrs, Ips};
 
 pub use crate::instance::instance_of;
 use grace_periods::GracePeriods;
@@ -181,7 +181,7 @@ impl Config {
         let entries = std::fs::read_dir(self.data_dir.join("pods")).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         let is_pod = |name: &String| {
-            skiff_files::data_dir::is_ours(&format!("pods/{name}"))
+            skiff_util::files::data_dir::is_ours(&format!("pods/{name}"))
                 || self.pod_dir(name).join("etc-hosts").exists()
         };
         names.filter(is_pod).collect()

@@ -162,7 +162,7 @@ pub fn read_duration(text: &str) -> Result<Duration, String> {
 }
 
 fn parse_duration(text: &str) -> Result<Duration, FlagError> {
-    skiff_duration::parse_lenient(text).ok_or_else(|| FlagError::Duration(text.to_owned()))
+    skiff_text::duration::parse_lenient(text).ok_or_else(|| FlagError::Duration(text.to_owned()))
 }
 
 fn parse_signal_list<T>(

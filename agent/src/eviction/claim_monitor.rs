@@ -24,7 +24,7 @@ use skiff_api::account::{is_account, unenforced_capacity};
 use skiff_api::messages::CLAIM_IS_FULL;
 use skiff_api::pod::{is_terminal, uid};
 use skiff_client::{Api, chain};
-use skiff_files::progress::size;
+use skiff_util::files::progress::size;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tracing::warn;

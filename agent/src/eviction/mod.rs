@@ -51,7 +51,7 @@ use crate::volume::rescue::Rescuer;
 use claim_monitor::ClaimMonitor;
 use measure::DiskUsageScope;
 use skiff_api::pod::{is_evictable, is_terminal, uid};
-use skiff_clock::after;
+use skiff_util::clock::after;
 
 /// The value of the metric label `eviction_signal` when a pod is evicted for exceeding one of its
 /// disk limits.

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use skiff_clock::{earlier, signed};
+use skiff_util::clock::{earlier, signed};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 

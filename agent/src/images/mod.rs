@@ -32,7 +32,7 @@ use k8s_openapi::api::core::v1::Container;
 use parking_lot::{Mutex, MutexGuard};
 use skiff_api::messages::IF_NOT_PRESENT;
 use skiff_api::reasons;
-use skiff_panics::{Work, subtask};
+use skiff_util::panics::{Work, subtask};
 use tokio::sync::{Mutex as AsyncMutex, Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;

@@ -139,7 +139,7 @@ impl ClusterPeers {
     /// if there is none, or if it is due for renewal.
     async fn client_tls_config(&self) -> anyhow::Result<Arc<ClientConfig>> {
         let mut identity = self.identity.lock().await;
-        let now = skiff_clock::now();
+        let now = skiff_util::clock::now();
         let current = match identity.take().filter(|cached| cached.next_renewal_time(now) > now) {
             Some(current) => current,
             None => obtain_client_certificate(&self.client, &self.node).await?.into(),

@@ -477,7 +477,11 @@ fn write_pull_records_file(file: &Path, images: &BTreeMap<String, Saved>) -> io:
     }
     // The file is synced to disk. If a power cut destroyed the records, all pods could use the
     // private images.
-    skiff_files::replace(file, &serde_json::to_vec(images)?, skiff_files::Access::Private)
+    skiff_util::files::replace(
+        file,
+        &serde_json::to_vec(images)?,
+        skiff_util::files::Access::Private,
+    )
 }
 
 #[cfg(test)]

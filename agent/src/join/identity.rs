@@ -9,8 +9,8 @@ use parking_lot::RwLock;
 use rustls::{SignatureScheme, client::ResolvesClientCert, crypto::ring, sign::CertifiedKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use serde::{Deserialize, Serialize};
-use skiff_clock::{EARLIEST_PLAUSIBLE, earlier};
-use skiff_files::Access;
+use skiff_util::clock::{EARLIEST_PLAUSIBLE, earlier};
+use skiff_util::files::Access;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 const FILE: &str = "identity.json";
@@ -60,7 +60,7 @@ impl Identity {
     pub(crate) fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         let text = serde_json::to_string(self)?;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        Ok(skiff_files::replace(&dir.join(FILE), text.as_bytes(), Access::Private)?)
+        Ok(skiff_util::files::replace(&dir.join(FILE), text.as_bytes(), Access::Private)?)
     }
 
     /// Whether the certificate is valid at `now`.

@@ -116,7 +116,7 @@ pub async fn join(
     let server = parse_server_url(server_url)?;
     let token = token.map(str::parse::<JoinToken>).transpose()?;
     let dir = data_dir.join(PKI_DIR);
-    let now = skiff_clock::now();
+    let now = skiff_util::clock::now();
     let stored = load_stored_identity(&dir, node_name, token.as_ref())?;
     // A token can replace a revoked certificate. Without a token, there is no reason to ask.
     let is_refused = match (&stored, &token) {
@@ -232,7 +232,7 @@ fn certificate_not_valid_warning() -> String {
     format!(
         "the node's certificate is not valid at {}; if that time is wrong, set the clock \
          (`timedatectl set-ntp true`), otherwise give a new token (`skiff token create`)",
-        skiff_clock::now().strftime("%F %T UTC")
+        skiff_util::clock::now().strftime("%F %T UTC")
     )
 }
 
@@ -242,7 +242,7 @@ pub fn has_joined(data_dir: &Path, token: &str) -> bool {
     let Ok(Some(name)) = crate::name::read(data_dir) else { return false };
     let Ok(token) = token.parse::<JoinToken>() else { return false };
     let stored = load_stored_identity(&data_dir.join(PKI_DIR), &name, Some(&token));
-    matches!(stored, Ok(Some(identity)) if identity.is_reusable_at_node_start(skiff_clock::now()))
+    matches!(stored, Ok(Some(identity)) if identity.is_reusable_at_node_start(skiff_util::clock::now()))
 }
 
 /// Loads the node's stored identity. Returns `None` if there is none, or if `token` is for another

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use kube::Client;
 use skiff_client::Delays;
-use skiff_clock::{WallTimer, later};
+use skiff_util::clock::{WallTimer, later};
 use tokio_util::sync::CancellationToken;
 
 use super::JoinError;
@@ -43,7 +43,7 @@ impl Renewal {
         loop {
             CLIENT_TTL.count_down(self.identity.expires_at());
             let timer = WallTimer::start();
-            let now = skiff_clock::now();
+            let now = skiff_util::clock::now();
             let due = self.identity.next_renewal_time(now);
             if due > now {
                 pauses = PAUSES;
@@ -67,7 +67,9 @@ impl Renewal {
             }
             // Pause even after a success. If the clocks of the node and the master differ, the new
             // certificate may be due for renewal immediately.
-            timer.wait_until(later(skiff_clock::now(), pauses.next().unwrap_or_default())).await;
+            timer
+                .wait_until(later(skiff_util::clock::now(), pauses.next().unwrap_or_default()))
+                .await;
         }
     }
 
@@ -77,7 +79,7 @@ impl Renewal {
                 .await?;
         let identity = Identity { ca_pem: self.identity.ca_pem.clone(), ..Identity::from(issued) };
         let to_join_error = |error| JoinError::node_identity_error(&self.dir, error);
-        let now = skiff_clock::now();
+        let now = skiff_util::clock::now();
         if identity.has_expired(now) || (self.identity.is_valid(now) && !identity.is_valid(now)) {
             let why = "the new certificate is not valid now; check the clocks of this node and the \
                  masters";

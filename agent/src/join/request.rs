@@ -13,7 +13,7 @@ use kube::{
     runtime::wait::await_condition,
 };
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
-use skiff_clock::after;
+use skiff_util::clock::after;
 use tokio::time::Instant;
 
 /// Maximum time to wait until the certificate is issued. The API server normally signs or denies a

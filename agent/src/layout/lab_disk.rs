@@ -14,7 +14,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Component, Path, PathBuf};
 
-use skiff_files::lab_paths::{LabPaths, Place, normalize};
+use skiff_util::files::lab_paths::{LabPaths, Place, normalize};
 
 use super::{KUBELET, LOG, Layout};
 

@@ -10,7 +10,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use skiff_files::data_dir::remove_if_empty;
+use skiff_util::files::data_dir::remove_if_empty;
 
 use super::{Layout, list_dir};
 
@@ -140,7 +140,7 @@ mod tests {
         }
         let foreign = layout.container_logs_dir().join("theirs.log");
         symlink("/nowhere", &foreign).unwrap();
-        skiff_files::remove_tree(&root.path().join("docker")).unwrap();
+        skiff_util::files::remove_tree(&root.path().join("docker")).unwrap();
         prune_log_links(&layout).unwrap();
         assert!(list_dir(&layout.pod_logs_dir()).is_empty());
         assert_eq!(list_dir(&layout.container_logs_dir()), [foreign]);

@@ -13,8 +13,8 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use skiff_files::data_dir::{is_ours, remove_if_empty};
-use skiff_files::{is_same_place, remove_tree};
+use skiff_util::files::data_dir::{is_ours, remove_if_empty};
+use skiff_util::files::{is_same_place, remove_tree};
 
 use super::{Layout, list_dir};
 
@@ -119,7 +119,7 @@ impl Layout {
             ));
         }
         if let Some(other) = owner_with_pods {
-            let other = skiff_advice::quote(other);
+            let other = skiff_util::advice::quote(other);
             let why = format!(
                 "another Skiff node uses the directory until you run \
                  `skiff down --data-dir {other}`"
@@ -129,7 +129,7 @@ impl Layout {
         self.make_directories()?;
         remove_tree(&self.link_to_owning_data_dir())?;
         symlink(std::path::absolute(data_dir)?, self.link_to_owning_data_dir())?;
-        skiff_files::sync_parent(&self.link_to_owning_data_dir())
+        skiff_util::files::sync_parent(&self.link_to_owning_data_dir())
     }
 
     /// Returns whether a real kubelet uses the directory. Empty files and directories are ignored,

@@ -44,7 +44,7 @@ impl PodObserver for MeshPodObserver {
             // earlier of the two. A forced deletion or a shutdown of the machine can shorten the
             // grace period.
             Some((grace, _)) => {
-                let due = skiff_clock::after(Instant::now(), grace);
+                let due = skiff_util::clock::after(Instant::now(), grace);
                 deadlines
                     .entry(uid(pod).into())
                     .and_modify(|deadline| *deadline = due.min(*deadline))

@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use skiff_api::conditions;
 use skiff_api::mesh::{CONDITION, JOINING, LEAVING, is_member};
 use skiff_api::pod::{condition, is_terminal_phase};
-use skiff_clock::later;
 use skiff_mesh_capture::Phase;
+use skiff_util::clock::later;
 
 use crate::time::to_api_time;
 

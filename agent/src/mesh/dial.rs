@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::Mutex;
-use skiff_ip::Family;
 use skiff_mesh_capture::{Namespace, Phase};
+use skiff_util::ip::Family;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 

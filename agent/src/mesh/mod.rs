@@ -251,7 +251,7 @@ fn is_mesh_proxy(pod: &Pod) -> bool {
 /// together with the sandboxes.
 pub(crate) fn remove_mesh_socket_dir(data_dir: &Path) -> io::Result<()> {
     let directory = socket_directory(data_dir);
-    if directory.exists() { skiff_files::remove_tree(&directory) } else { Ok(()) }
+    if directory.exists() { skiff_util::files::remove_tree(&directory) } else { Ok(()) }
 }
 
 fn socket_directory(data_dir: &Path) -> PathBuf {

@@ -105,9 +105,10 @@ impl Metrics {
             let number = states.iter().filter(|known| **known == state).count();
             self.kubelet_containers.with_label_values(&[state]).set(count(number));
         }
-        let computed = operations::metric_families().into_iter().chain(skiff_metrics::process());
-        let computed = skiff_metrics::page(computed.chain([skiff_panics::metric()]));
-        [skiff_metrics::registered(&self.registry), computed].concat()
+        let computed =
+            operations::metric_families().into_iter().chain(skiff_util::metrics::process());
+        let computed = skiff_util::metrics::page(computed.chain([skiff_util::panics::metric()]));
+        [skiff_util::metrics::registered(&self.registry), computed].concat()
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use skiff_metrics::{Family, Labels};
+use skiff_util::metrics::{Family, Labels};
 
 /// The upper bounds of the histogram buckets, in seconds.
 const BUCKET_BOUNDS: [f64; 12] =
@@ -150,7 +150,7 @@ pub(super) fn metric_families() -> Vec<Family> {
         families.push(family);
     }
     for (Metric(name, help), end) in &counts.deadlines {
-        let left = end.duration_since(skiff_clock::now()).as_secs();
+        let left = end.duration_since(skiff_util::clock::now()).as_secs();
         families.push(Family::gauge(name, help).with(&[], left));
     }
     families

@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use skiff_api::pod::uid;
-use skiff_metrics::Family;
+use skiff_util::metrics::Family;
 
 /// The number of probe results. The outer key is the pod UID. The inner key is the container name,
 /// probe type and result.
@@ -43,5 +43,5 @@ pub(crate) fn render(pods: &[Arc<Pod>]) -> String {
             family.add(&labels, number);
         }
     }
-    skiff_metrics::page([family])
+    skiff_util::metrics::page([family])
 }

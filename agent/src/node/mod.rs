@@ -106,7 +106,7 @@ pub struct NodeAgent {
     /// detected.
     devices: OnceLock<Arc<Devices>>,
     pub(crate) devices_changed: Notify,
-    pod_cidr: OnceLock<skiff_ip::Cidrs>,
+    pod_cidr: OnceLock<skiff_util::ip::Cidrs>,
     pod_cidr_changed: Notify,
     /// The node's addresses, the preferred one first.
     pub ips: Vec<IpAddr>,

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 use k8s_openapi::api::core::v1::{Node, NodeAddress, NodeCondition, NodeStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skiff_client::{Change, Reflector};
-use skiff_clock::after;
+use skiff_util::clock::after;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -285,7 +285,7 @@ struct ObservedNode {
     /// Whether the Node no longer exists in the API. This becomes true when the watch reports a
     /// deletion or lists no Node. It becomes false when a Node is received again.
     is_missing: bool,
-    pod_cidr: Option<skiff_ip::Cidrs>,
+    pod_cidr: Option<skiff_util::ip::Cidrs>,
     /// The time when the agent noticed that the Node was created again and has no podCIDR yet.
     lost_pod_cidr: Option<Instant>,
     conditions: Vec<NodeCondition>,

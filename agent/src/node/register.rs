@@ -13,9 +13,9 @@ use skiff_api::pod::PREFERRED_POD_CIDRS;
 use skiff_api::shared_volume::EXPORTED_DIR;
 use skiff_api::volume::LOCAL_VOLUMES_DIR;
 use skiff_client::Change;
-use skiff_files::Access;
-use skiff_ip::{Cidrs, Family};
 use skiff_pod_network::pod_cidrs;
+use skiff_util::files::Access;
+use skiff_util::ip::{Cidrs, Family};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -183,7 +183,7 @@ impl NodeAgent {
         let text = self.pod_cidr.get_or_init(|| cidr).to_string();
         let file = self.config.data_dir.join(POD_CIDR_FILE);
         let written = std::fs::create_dir_all(self.config.data_dir.join("agent"))
-            .and_then(|()| skiff_files::ensure(&file, text.as_bytes(), Access::Public));
+            .and_then(|()| skiff_util::files::ensure(&file, text.as_bytes(), Access::Public));
         if let Err(error) = written {
             warn!(%error, file = %file.display(), "cannot save the node's podCIDR");
         }

@@ -2,12 +2,12 @@
 //!
 //! This happens before the measurement is compared with the eviction thresholds. So if the backups
 //! free enough space, the node neither reports `DiskPressure` nor evicts a pod. The masters of this
-//! machine decide which backups may go; see [`skiff_files::backups`].
+//! machine decide which backups may go; see [`skiff_util::files::backups`].
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use skiff_files::backups::{LISTS_DIR, delete_spare_backups};
+use skiff_util::files::backups::{LISTS_DIR, delete_spare_backups};
 use tracing::warn;
 
 use super::pressure::measure_eviction_signals;

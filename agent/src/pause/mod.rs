@@ -246,7 +246,7 @@ impl PauseTask {
     ) -> bool {
         let Self { runtime, gates, record, limit, end } = self;
         let written = record.write().await;
-        let deadline = skiff_clock::after(Instant::now(), limit);
+        let deadline = skiff_util::clock::after(Instant::now(), limit);
         let begun = match written {
             Ok(()) if end.is_cancelled() => Err(anyhow!(AGENT_STOPS)),
             Ok(()) => Ok(deadline),

@@ -21,7 +21,7 @@ use prost::Message;
 use skiff_api::messages::RPC_ERROR;
 use skiff_http::grpc::{Client, Error};
 use skiff_http::{Executor, Stream};
-use skiff_panics::{Work, subtask};
+use skiff_util::panics::{Work, subtask};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;

@@ -71,7 +71,7 @@ pub(crate) async fn watch_plugin_socket_dir(
 ) {
     let watch_forever = async {
         loop {
-            let Err(error) = skiff_panics::keep_running("plug-ins", || {
+            let Err(error) = skiff_util::panics::keep_running("plug-ins", || {
                 register_sockets_as_they_appear(&registry, &handlers)
             })
             .await;

@@ -33,7 +33,7 @@ use crate::runtime::Tar;
 use crate::volume::{Lookup, NoImage, Token, persistent};
 use skiff_api::pod::{is_terminal, spec, uid};
 use skiff_client::{Api, chain};
-use skiff_clock::later;
+use skiff_util::clock::later;
 
 /// The cached service account tokens of one pod, by audience, path and requested lifetime.
 ///
@@ -163,7 +163,7 @@ impl Lookup for VolumeSourceLookup<'_> {
         // Use the cached token until it is due for renewal.
         let audience = projection.audience.as_deref().unwrap_or_default();
         let key = format!("{audience}\0{}\0{:?}", projection.path, projection.expiration_seconds);
-        let now = skiff_clock::now();
+        let now = skiff_util::clock::now();
         let cached = self.tokens.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
         if let Some(token) = cached.filter(|token| token.renew_at > now) {
             return Ok(token);

@@ -10,8 +10,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use skiff_ip::Ips;
 use skiff_pod_network::{HostPort, PodNetwork};
+use skiff_util::ip::Ips;
 use tokio::sync::{Semaphore, watch};
 use tracing::debug;
 

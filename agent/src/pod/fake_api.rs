@@ -205,7 +205,7 @@ impl FakeApi {
 
     fn create(&self, path: &str, mut object: Value) -> FakeResponse {
         if path.ends_with("/token") {
-            object["status"] = json!({"token": "t", "expirationTimestamp": skiff_clock::now() + jiff::SignedDuration::from_hours(1)});
+            object["status"] = json!({"token": "t", "expirationTimestamp": skiff_util::clock::now() + jiff::SignedDuration::from_hours(1)});
             self.put(path, json!({"metadata": {}, "status": object["status"]}));
             return json_response(&object);
         }
@@ -247,7 +247,7 @@ impl FakeApi {
             let spec_grace = object["spec"]["terminationGracePeriodSeconds"].as_i64().unwrap_or(30);
             let grace = options["gracePeriodSeconds"].as_i64().unwrap_or(spec_grace);
             let wait = jiff::SignedDuration::from_secs(grace);
-            let deadline = skiff_clock::later(skiff_clock::now(), wait);
+            let deadline = skiff_util::clock::later(skiff_util::clock::now(), wait);
             object["metadata"]["deletionTimestamp"] = json!(deadline.to_string());
             object["metadata"]["deletionGracePeriodSeconds"] = json!(grace);
             self.put(path, object.clone());

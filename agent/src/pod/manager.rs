@@ -18,8 +18,8 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher;
 use skiff_api::pod::{is_static, is_terminal, mirrored_uid, uid};
 use skiff_client::{Api, Change, Reflector, warnings};
-use skiff_clock::after;
-use skiff_panics::{Work, guard};
+use skiff_util::clock::after;
+use skiff_util::panics::{Work, guard};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
@@ -197,7 +197,7 @@ impl Manager {
                 }
                 () = sleep_until(self.trim_memory_at.unwrap_or_else(Instant::now)), if self.trim_memory_at.is_some() => {
                     self.trim_memory_at = None;
-                    skiff_malloc::trim();
+                    skiff_util::malloc::trim();
                 }
             }
         }

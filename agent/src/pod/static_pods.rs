@@ -26,7 +26,7 @@ use skiff_api::catalogue;
 use skiff_api::pod::{CONFIG_MIRROR, CONFIG_SOURCE, uid};
 use skiff_api::shape::{self, Struct};
 use skiff_api::untyped::Place as _;
-use skiff_yaml::mistakes::{self, Written};
+use skiff_text::yaml::mistakes::{self, Written};
 use tokio::net::unix::pipe;
 use tracing::warn;
 
@@ -127,15 +127,15 @@ impl ManifestDir {
 
 /// Parses a manifest in YAML or JSON, and returns it as a static pod of the node called `node`.
 fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, AgentStepError> {
-    let text = skiff_yaml::decode(bytes).map_err(AgentStepError::other)?;
+    let text = skiff_text::yaml::decode(bytes).map_err(AgentStepError::other)?;
     let hash = manifest_hash(bytes, file, node);
-    let to_pod = |manifest: Result<Value, skiff_yaml::Error>| {
+    let to_pod = |manifest: Result<Value, skiff_text::yaml::Error>| {
         build_static_pod(manifest.map_err(AgentStepError::other)?, node, &hash)
     };
 
     // First read the YAML as Kubernetes does.
     let manifest =
-        skiff_yaml::read(&text).map_err(|error| mistakes::in_text(&text).unwrap_or(error));
+        skiff_text::yaml::read(&text).map_err(|error| mistakes::in_text(&text).unwrap_or(error));
     let error = match to_pod(manifest) {
         Ok(pod) => return Ok(pod),
         Err(error) => error,
@@ -143,7 +143,7 @@ fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, AgentSte
 
     // Released versions of Skiff run a manifest that is valid only as YAML 1.2. An upgrade must not
     // stop such a pod.
-    if let Ok(pod) = to_pod(skiff_yaml::read_as_1_2(&text)) {
+    if let Ok(pod) = to_pod(skiff_text::yaml::read_as_1_2(&text)) {
         warn!(
             file = %file.display(),
             error = error.to_string(),
@@ -161,7 +161,7 @@ fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, AgentSte
 
 /// Looks for a common mistake in a manifest that is valid YAML but not a valid pod. The result
 /// describes the first mistake that was found.
-fn find_common_mistake(text: &str) -> Option<skiff_yaml::Error> {
+fn find_common_mistake(text: &str) -> Option<skiff_text::yaml::Error> {
     let document = Written::first(text)?;
     let pod_schema = Struct::named("core.v1.Pod")?;
     let pod = document.value();

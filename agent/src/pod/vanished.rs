@@ -65,8 +65,9 @@ pub(super) fn reconstruct_pod(ctx: &Context, uid: &str, containers: &[Container]
             ips.map(|ips| ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect());
 
         // If the pod is already stopping, it gets only the rest of its grace period.
-        let seconds_until =
-            |deadline: &Time| (deadline.0.as_second() - skiff_clock::now().as_second()).max(1);
+        let seconds_until = |deadline: &Time| {
+            (deadline.0.as_second() - skiff_util::clock::now().as_second()).max(1)
+        };
         pod.metadata.deletion_grace_period_seconds =
             pod.metadata.deletion_timestamp.as_ref().map(seconds_until);
         return pod;
@@ -91,8 +92,10 @@ pub(super) fn reconstruct_pod(ctx: &Context, uid: &str, containers: &[Container]
 /// agent.
 pub(super) fn mark_as_terminating(ctx: &Context, mut pod: Pod) -> Pod {
     let grace_seconds = spec_grace(&pod).as_secs().cast_signed();
-    let deadline =
-        skiff_clock::later(skiff_clock::now(), jiff::SignedDuration::from_secs(grace_seconds));
+    let deadline = skiff_util::clock::later(
+        skiff_util::clock::now(),
+        jiff::SignedDuration::from_secs(grace_seconds),
+    );
     pod.metadata.deletion_grace_period_seconds.get_or_insert(grace_seconds);
     pod.metadata.deletion_timestamp.get_or_insert(Time(deadline));
     let file = ctx.config.pod_dir(uid(&pod)).join(STOP_FILE);

@@ -37,8 +37,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Probe};
 use rand::RngExt;
 use skiff_api::messages;
-use skiff_clock::after;
-use skiff_panics::{Work, catch, guard};
+use skiff_util::clock::after;
+use skiff_util::panics::{Work, catch, guard};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -212,7 +212,7 @@ impl ProbeScheduler {
                         self.handle_probe_result(finished);
                     }
                 }
-                () = skiff_clock::sleep_until(next_due_at) => self.start_due_probes(),
+                () = skiff_util::clock::sleep_until(next_due_at) => self.start_due_probes(),
             }
         }
     }

@@ -133,7 +133,8 @@ impl ContainerCache {
     ) {
         let layout = self.layout.clone();
         let work = move || change(&layout);
-        let done = blocking::spawn_catching_panics(skiff_panics::Work::Pod, "links to logs", work);
+        let done =
+            blocking::spawn_catching_panics(skiff_util::panics::Work::Pod, "links to logs", work);
         if let Ok(Err(error)) = done.await {
             warn!(
                 %error,

@@ -22,7 +22,7 @@ use rustix::fs::{
     AtFlags, StatxAttributes, StatxFlags, XattrFlags, lgetxattr, lsetxattr, setxattr, statx,
 };
 use rustix::io::Errno;
-use skiff_files::tree::{self, Entry};
+use skiff_util::files::tree::{self, Entry};
 
 use crate::runtime::Runtime;
 

@@ -5,7 +5,7 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use anyhow::Context as _;
 use skiff_client::Delays;
-use skiff_clock::{WallTimer, later};
+use skiff_util::clock::{WallTimer, later};
 use tokio_util::sync::CancellationToken;
 
 use super::Settings;
@@ -44,7 +44,7 @@ pub(super) async fn load_or_request_certificate(
     let dir = serving_certificate_dir(settings);
     let stored = Identity::load(&dir, &settings.node_name)
         .with_context(|| format!("cannot load the serving certificate in {}", dir.display()))?;
-    let now = skiff_clock::now();
+    let now = skiff_util::clock::now();
     // Ignore a stored certificate that was issued by another CA, or that is not valid now.
     let stored = stored.filter(|stored| stored.ca_pem == settings.ca_pem && stored.is_valid(now));
     if stored.is_some() {
@@ -84,7 +84,7 @@ pub(super) async fn keep_certificate_renewed(
     loop {
         SERVER_TTL.count_down(identity.expires_at());
         let timer = WallTimer::start();
-        let now = skiff_clock::now();
+        let now = skiff_util::clock::now();
         let due = identity.next_renewal_time(now);
         let early_renewal = address_retry.map(|pause| later(now, pause)).filter(|time| {
             *time < due
@@ -136,7 +136,7 @@ pub(super) async fn keep_certificate_renewed(
         }
         // If this node's clock differs from the signer's clock, even a new certificate can be due
         // for renewal. Wait before the next attempt.
-        let now = skiff_clock::now();
+        let now = skiff_util::clock::now();
         if identity.next_renewal_time(now) <= now {
             timer.wait_until(later(now, renewal_delays.next().unwrap_or_default())).await;
         }

@@ -74,7 +74,7 @@ pub(super) async fn serve_container_log(
         Some(limit) => take_first_bytes(bytes, limit).boxed(),
         None => bytes.boxed(),
     };
-    if skiff_websocket::is_websocket(request.headers()) {
+    if skiff_http::websocket::is_websocket(request.headers()) {
         // Send an empty message first, because some clients wait for it or always skip the first
         // message.
         let bytes = stream::iter([Ok(Bytes::new())]).chain(bytes);

@@ -58,7 +58,7 @@ use hyper_util::{
 };
 use serde_json::Value;
 use skiff_http::Listeners;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};

@@ -18,7 +18,7 @@ use skiff_api::pod::{spec, uid};
 use skiff_api::{conditions, mesh};
 use skiff_hostnet::connections::{self, Attempt, Outcome};
 use skiff_hostnet::lookups::{self, Lookup};
-use skiff_panics::Work;
+use skiff_util::panics::Work;
 
 use super::SharedBackend;
 use crate::blocking;
@@ -97,7 +97,7 @@ fn describe_connections(
 /// The DNS server knows only the address of a client, and another pod may have had that address
 /// earlier or later. So only the lookups from the time when the pod's containers ran are listed.
 fn describe_lookups(status: &PodStatus) -> Vec<Value> {
-    let now = skiff_clock::now();
+    let now = skiff_util::clock::now();
     let Some(ages) = ages_of_own_lookups(status, now) else { return Vec::new() };
     let addresses = status.pod_ips.iter().flatten();
     let addresses = addresses.filter_map(|entry| entry.ip.parse::<IpAddr>().ok());

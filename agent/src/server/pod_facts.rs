@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_api::untyped::{items, text};
 use skiff_api::{conditions, mesh, meta};
-use skiff_panics::Work;
+use skiff_util::panics::Work;
 
 use super::SharedBackend;
 use super::backend::BackendError;
@@ -85,7 +85,7 @@ async fn describe_pod_sockets_and_images(
     let images: BTreeMap<_, _> = images.collect();
     let ages = pod_containers.iter().filter_map(|container| match container.state {
         State::Running { started, .. } => {
-            Some(skiff_clock::now().duration_since(started).as_secs())
+            Some(skiff_util::clock::now().duration_since(started).as_secs())
         }
         _ => None,
     });

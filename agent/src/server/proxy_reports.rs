@@ -48,7 +48,9 @@ pub(super) async fn read_report(name: &str) -> io::Result<Vec<u8>> {
 async fn serve_metrics(proxy: &str, socket: &str) -> Response {
     let report = tokio::time::timeout(METRICS_TIMEOUT, read_report(socket)).await;
     match report.map_err(io::Error::from).flatten() {
-        Ok(page) => ([(header::CONTENT_TYPE, skiff_metrics::CONTENT_TYPE)], page).into_response(),
+        Ok(page) => {
+            ([(header::CONTENT_TYPE, skiff_util::metrics::CONTENT_TYPE)], page).into_response()
+        }
         Err(error) => {
             let message = format!("cannot read the metrics of the {proxy}: {error}");
             (StatusCode::BAD_GATEWAY, message).into_response()

@@ -9,8 +9,8 @@ use axum::{
 use futures::{FutureExt, future::BoxFuture};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use skiff_panics::{Work, guard};
-use skiff_websocket::{Socket, Upgrade, is_websocket, tokens};
+use skiff_http::websocket::{Socket, Upgrade, is_websocket, tokens};
+use skiff_util::panics::{Work, guard};
 
 /// The maximum size of a WebSocket message, which is the same as in Kubernetes. It is large because
 /// some clients send a whole file as one message.

@@ -33,7 +33,8 @@ pub(super) async fn serve_stats_summary(
 
 pub(super) async fn serve_agent_metrics(State(node): State<SharedBackend>) -> Response {
     let volumes = node.meter().volume_metrics().await;
-    let version = skiff_metrics::page([skiff_metrics::build_info(crate::node::KUBELET_VERSION)]);
+    let version =
+        skiff_util::metrics::page([skiff_util::metrics::build_info(crate::node::KUBELET_VERSION)]);
     prometheus_response([node.metrics(), volumes, version].concat())
 }
 
@@ -42,8 +43,9 @@ pub(super) async fn serve_probe_metrics(State(node): State<SharedBackend>) -> Re
 }
 
 pub(super) async fn serve_health_metrics() -> Response {
-    let checks = skiff_metrics::Family::gauge("kubernetes_healthcheck", "1 if the check passes.");
-    prometheus_response(skiff_metrics::page([
+    let checks =
+        skiff_util::metrics::Family::gauge("kubernetes_healthcheck", "1 if the check passes.");
+    prometheus_response(skiff_util::metrics::page([
         checks.with(&[("name", "ping"), ("type", "healthz")], 1)
     ]))
 }
@@ -62,5 +64,5 @@ pub(super) async fn serve_cadvisor_metrics(
 }
 
 fn prometheus_response(text: String) -> Response {
-    ([(header::CONTENT_TYPE, skiff_metrics::CONTENT_TYPE)], text).into_response()
+    ([(header::CONTENT_TYPE, skiff_util::metrics::CONTENT_TYPE)], text).into_response()
 }

@@ -14,7 +14,7 @@ use std::future::ready;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt, sink, stream};
-use skiff_websocket::{Message, Socket};
+use skiff_http::websocket::{Message, Socket};
 use tokio::{
     io::{AsyncWriteExt, duplex},
     sync::mpsc,

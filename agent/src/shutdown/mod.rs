@@ -28,7 +28,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Node;
 use skiff_api::pod::uid;
 use skiff_api::reasons;
-use skiff_clock::{later, signed};
+use skiff_util::clock::{later, signed};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -205,7 +205,7 @@ impl Shutdown {
         let last = groups.len().saturating_sub(1);
         let mut disrupted = Vec::new();
         for (number, group) in groups.iter().enumerate() {
-            let until = Some(later(skiff_clock::now(), signed(group.grace)));
+            let until = Some(later(skiff_util::clock::now(), signed(group.grace)));
             let uids: Vec<_> = group.pods.iter().map(|pod| uid(pod)).collect();
             info!(
                 pods = uids.len(),

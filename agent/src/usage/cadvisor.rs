@@ -13,7 +13,7 @@ use std::path::Path;
 use futures::StreamExt;
 use jiff::Timestamp;
 use skiff_api::pod::{container_named, uid};
-use skiff_metrics::{Family, Labels};
+use skiff_util::metrics::{Family, Labels};
 
 use super::network::{self, InterfaceTraffic};
 use super::{MAX_CONCURRENT_READS, Meter, NodeUsage};
@@ -282,7 +282,7 @@ fn render(
     gauge("machine_cpu_cores", "Number of logical CPU cores.", &[], cores);
     let help = "Amount of memory installed on the machine.";
     gauge("machine_memory_bytes", help, &[], node.memory_total);
-    skiff_metrics::page(families.into_iter().filter(Family::has_samples))
+    skiff_util::metrics::page(families.into_iter().filter(Family::has_samples))
 }
 
 #[cfg(test)]
@@ -323,7 +323,7 @@ mod tests {
         };
         let disk = Disk { capacity: 10, available: 4 };
         let text = render(&used, &traffic, node, Some(disk))
-            + &skiff_metrics::page(block_io_metrics(&used, " 8  0  9 sda"));
+            + &skiff_util::metrics::page(block_io_metrics(&used, " 8  0  9 sda"));
 
         let id = &found[0].id;
         let web = format!(

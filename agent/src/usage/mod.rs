@@ -27,7 +27,7 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use serde_json::Value;
 use skiff_api::pod::{spec, uid};
-use skiff_clock::elapsed;
+use skiff_util::clock::elapsed;
 use tokio::sync::Mutex;
 
 use crate::pod::resources::memory_limit_of;

@@ -8,7 +8,7 @@ use std::fs::read_to_string;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use skiff_clock::{later, signed};
+use skiff_util::clock::{later, signed};
 
 use super::node::TICK_NANOS;
 use crate::node::parse_meminfo_bytes;

@@ -1,7 +1,7 @@
 //! Builds `/metrics/resource`, from which metrics-server reads the usage of nodes and pods
 //! (KEP-727). The functions here have no side effects.
 
-use skiff_metrics::Family;
+use skiff_util::metrics::Family;
 
 use super::{ContainerUsage, PodUsage, Reading};
 
@@ -13,7 +13,7 @@ pub(super) fn render(reading: &Reading) -> String {
     let help = "1 if a running container could not be measured, else 0";
     let scrape_error = stable_gauge("resource_scrape_error", help);
     let scrape_error = scrape_error.with(&[], u8::from(!reading.is_complete));
-    skiff_metrics::page(containers.into_iter().chain(node).chain(pods).chain([scrape_error]))
+    skiff_util::metrics::page(containers.into_iter().chain(node).chain(pods).chain([scrape_error]))
 }
 
 fn container_metrics(reading: &Reading) -> [Family; 4] {

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_clock::elapsed;
+use skiff_util::clock::elapsed;
 
 use super::disk::{ContainerDisk, RuntimeDisk, UsedSpace};
 use super::process::ProcessUsage;

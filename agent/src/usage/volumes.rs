@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use skiff_api::pod::{spec, uid};
 use skiff_api::volume::claim_name;
-use skiff_metrics::Family;
+use skiff_util::metrics::Family;
 use tokio::time::timeout;
 
 use super::Meter;
@@ -82,7 +82,7 @@ impl Meter {
         let total = Family::gauge("volume_manager_total_volumes", help)
             .with(&[("state", "actual_state_of_world")], count_volumes(&["Running"]))
             .with(&[("state", "desired_state_of_world")], count_volumes(&["Running", "Pending"]));
-        skiff_metrics::page(families.into_iter().filter(Family::has_samples).chain([total]))
+        skiff_util::metrics::page(families.into_iter().filter(Family::has_samples).chain([total]))
     }
 
     /// Measures the volumes of all pods. The key of the result is the pod's UID.
@@ -90,7 +90,7 @@ impl Meter {
         let pods = self.workers.pods();
         // Each measurement needs a thread, so only a few run at the same time.
         // All pods share one deadline, so that a driver that hangs does not delay the response.
-        let deadline = skiff_clock::after(tokio::time::Instant::now(), USAGE_TIMEOUT);
+        let deadline = skiff_util::clock::after(tokio::time::Instant::now(), USAGE_TIMEOUT);
         let measurements =
             Vec::from_iter(pods.iter().map(|pod| self.volumes_of_pod(pod, deadline)));
         let measurements =

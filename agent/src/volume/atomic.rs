@@ -103,7 +103,7 @@ fn remove_other_versions(dir: &Path, version: &str) -> io::Result<()> {
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if name.starts_with("..") && name != version && entry.file_type()?.is_dir() {
-            skiff_files::remove_tree(&entry.path())?;
+            skiff_util::files::remove_tree(&entry.path())?;
         }
     }
     Ok(())

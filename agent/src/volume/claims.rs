@@ -21,7 +21,7 @@ const CLAIMS_FILE: &str = "claims.json";
 pub fn on_disk(data_dir: &Path) -> Vec<String> {
     let dir = persistent::volumes_dir(data_dir);
     let claims = read_claims_file(data_dir);
-    let mut erased = skiff_files::data_dir::entries(data_dir).unwrap_or_default();
+    let mut erased = skiff_util::files::data_dir::entries(data_dir).unwrap_or_default();
     erased.retain(|path| !path.is_symlink());
     let names = local::list_volume_names(&dir).unwrap_or_default().into_iter().filter(|name| {
         erased.contains(&dir.join(name)) || erased.contains(&dir.join(format!("{name}.img")))
@@ -80,7 +80,11 @@ async fn ensure_claim_names_saved(
     let text = serde_json::to_vec(&claims)?;
     run_blocking(move || {
         mounts::ensure_dir(&dir, 0o700)?;
-        skiff_files::replace(&dir.join(CLAIMS_FILE), &text, skiff_files::Access::Private)
+        skiff_util::files::replace(
+            &dir.join(CLAIMS_FILE),
+            &text,
+            skiff_util::files::Access::Private,
+        )
     })
     .await
 }

@@ -132,7 +132,7 @@ impl Drivers {
             },
         };
         let key = (uid(wanted.pod).to_owned(), name.clone());
-        let now = skiff_clock::now();
+        let now = skiff_util::clock::now();
         let due = *self.next_set_ups.lock().entry(key.clone()).or_insert(now);
         let can_skip_driver = !is_known || due > now;
         if let Some(prepared) = intact_volume.clone().filter(|_| can_skip_driver) {
@@ -260,7 +260,7 @@ impl Drivers {
             return Err(failures.join("; ").into());
         }
         mounts::detach_and_remove_tree(&record::kubelet_pod_dir(pod_dir)).await?;
-        Ok(skiff_files::remove_tree(&record::records_dir(pod_dir))?)
+        Ok(skiff_util::files::remove_tree(&record::records_dir(pod_dir))?)
     }
 
     async fn tear_down_volume(
@@ -278,8 +278,11 @@ impl Drivers {
         // First remove the symbolic link that marks the volume as set up. Only then remove the file
         // about the driver's set-up. With the link alone, the volume would seem to come from an
         // older version of the agent.
-        skiff_files::remove_tree(&marks::prepared_volume_marker_path(pod_dir, &record.volume))?;
-        Ok(skiff_files::remove_tree(&record.file_path(pod_dir))?)
+        skiff_util::files::remove_tree(&marks::prepared_volume_marker_path(
+            pod_dir,
+            &record.volume,
+        ))?;
+        Ok(skiff_util::files::remove_tree(&record.file_path(pod_dir))?)
     }
 
     /// Measures the usage of a pod's volumes, and returns it with each volume's name in the pod.
@@ -332,7 +335,10 @@ async fn forget_set_up_if_files_lost(record: &mut Record, pod_dir: &Path) -> std
     let lost =
         record.ready.take_if(|ready| ready.path.starts_with(volumes_dir) && !ready.path.exists());
     if lost.is_some() {
-        skiff_files::remove_tree(&marks::prepared_volume_marker_path(pod_dir, &record.volume))?;
+        skiff_util::files::remove_tree(&marks::prepared_volume_marker_path(
+            pod_dir,
+            &record.volume,
+        ))?;
         record.write(pod_dir).await?;
     }
     Ok(())

@@ -30,7 +30,7 @@ use rustix::fs::{
     Access, CWD, Mode, OFlags, RenameFlags, XattrFlags, access, fgetxattr, fsetxattr, getxattr,
     renameat_with, syncfs,
 };
-use skiff_files::remove_tree;
+use skiff_util::files::remove_tree;
 
 use super::archive;
 use super::ownership::{apply_group_recursively, ignore_refused_change};

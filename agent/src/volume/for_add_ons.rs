@@ -125,7 +125,7 @@ fn remove_self_bind_mount(dir: &Path) -> io::Result<bool> {
         if is_mount_point(&dir)? {
             unmount(&dir)?;
         }
-        skiff_files::remove_tree(&dir.join(SELF_BIND_MARKER))?;
+        skiff_util::files::remove_tree(&dir.join(SELF_BIND_MARKER))?;
     }
     Ok(true)
 }

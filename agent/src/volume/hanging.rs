@@ -20,7 +20,7 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
-use skiff_panics::{Work, catch};
+use skiff_util::panics::{Work, catch};
 use tokio::time::timeout;
 
 use super::mount_points::{mounts_below, outermost_mount_points};
@@ -266,7 +266,7 @@ mod tests {
                 .await;
         assert_eq!(stat_result.unwrap_err().kind(), ErrorKind::TimedOut);
         assert!(is_mounted(&point).await.unwrap());
-        skiff_files::tree::walk(&pod, |_| Ok(false), |_, _| Ok(())).unwrap();
+        skiff_util::files::tree::walk(&pod, |_| Ok(false), |_, _| Ok(())).unwrap();
         detach_and_remove_tree(&pod).await.unwrap();
         assert!(!pod.exists());
     }

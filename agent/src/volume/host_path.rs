@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::{Container, HostPathVolumeSource, Pod};
 use skiff_api::messages::HOST_PATH;
 use skiff_api::pod::spec;
-use skiff_files::lab_paths::LabPaths;
+use skiff_util::files::lab_paths::LabPaths;
 
 use super::Lookup;
 use super::mounts::{RESPONSE_TIMEOUT, run_with_hang_timeout};

@@ -20,7 +20,7 @@ use futures::TryStreamExt;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use serde_json::Value;
-use skiff_files::remove_tree;
+use skiff_util::files::remove_tree;
 use tokio::io::AsyncWriteExt;
 
 use super::mounts::ensure_dir;

@@ -531,7 +531,10 @@ pub(crate) async fn open_inside_directory(
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
-    let done =
-        crate::blocking::spawn_catching_panics(skiff_panics::Work::Pod, "files of a volume", work);
+    let done = crate::blocking::spawn_catching_panics(
+        skiff_util::panics::Work::Pod,
+        "files of a volume",
+        work,
+    );
     done.await.map_err(std::io::Error::other)?
 }

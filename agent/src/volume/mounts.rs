@@ -145,7 +145,7 @@ pub(super) async fn run_mount_command(
 pub(crate) fn unmount_and_remove_tree(dir: &Path) -> io::Result<()> {
     in_host_namespace(|| {
         unmount_below(dir)?;
-        skiff_files::remove_tree(dir)
+        skiff_util::files::remove_tree(dir)
     })
 }
 

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, chownat, fstat, openat};
 use rustix::path::Arg;
 use skiff_api::pod::spec;
-use skiff_files::tree::{self, Entry};
+use skiff_util::files::tree::{self, Entry};
 
 /// These errors are ignored, because they only leave one file unchanged. `InvalidInput` is included
 /// because NFSv4 returns it if the server does not know a group.
@@ -151,7 +151,7 @@ mod tests {
         assert_eq!(mode(&volume.join("a/file")), 0o660);
         assert_eq!(mode(&volume.join("d/d/d")) & 0o2770, 0o2770);
         assert_eq!(mode(&outside), 0o600);
-        skiff_files::remove_tree(&volume).unwrap();
+        skiff_util::files::remove_tree(&volume).unwrap();
     }
 
     #[test]

@@ -163,7 +163,7 @@ pub(super) fn locate_on_node(
         return Ok(NodeVolumeSource::Local(UserPath::new(&local.path, volumes_dir)));
     }
     let stored = StoredVolume::from_object(volume, volumes_dir)?;
-    if skiff_files::is_same_place(Path::new(&local.path), stored.path()) {
+    if skiff_util::files::is_same_place(Path::new(&local.path), stored.path()) {
         Ok(NodeVolumeSource::Provisioned(stored, size_limit(volume)))
     } else {
         let path = &local.path;

@@ -88,7 +88,7 @@ impl Record {
             // write must not create it again.
             match std::fs::create_dir(dir) {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-                _ => skiff_files::ensure(&file, &text, skiff_files::Access::Private),
+                _ => skiff_util::files::ensure(&file, &text, skiff_util::files::Access::Private),
             }
         })
         .await

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use kube::Client;
 use parking_lot::Mutex;
-use skiff_panics::Backoff;
+use skiff_util::panics::Backoff;
 use tokio::sync::Notify;
 
 use crate::{Api, Recorder, RecorderOptions, Severity};

@@ -173,7 +173,7 @@ fn client_from_config(
     //
     // `kube` runs the plug-in itself, and panics if the plug-in's token is not a valid header.
     let authentication =
-        skiff_panics::catch_expected(|| config.auth_layer()).ok_or_else(|| {
+        skiff_util::panics::catch_expected(|| config.auth_layer()).ok_or_else(|| {
             damaged_token("correct the credential plug-in or the auth-provider in the kubeconfig")
         })??;
     let mut tls = config.rustls_client_config()?;

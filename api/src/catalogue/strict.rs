@@ -71,7 +71,7 @@ pub fn duplicate_field(path: &str) -> String {
 fn find_field_problems(body: &[u8], unknown: &HashSet<&str>) -> Vec<(FieldProblem, String)> {
     let mut found = Vec::new();
     let mut path = String::new();
-    let body = skiff_json::well_formed(body);
+    let body = skiff_text::json::well_formed(body);
     let mut json = serde_json::Deserializer::from_slice(&body);
     let visitor = FieldProblemVisitor { path: &mut path, found: &mut found, unknown };
     if visitor.deserialize(&mut json).is_err() {

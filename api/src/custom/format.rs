@@ -108,7 +108,7 @@ impl Format {
             Self::Byte => {
                 !text.is_empty()
                     && !text.contains(['\r', '\n'])
-                    && skiff_json::base64(text).is_some()
+                    && skiff_text::json::base64(text).is_some()
             }
             Self::Date => text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok(),
             Self::Duration => is_duration(text),

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use serde_json::Value;
-use skiff_json::size;
+use skiff_text::json::size;
 
 use super::{Operand, PathStep, Result, TemplatePiece};
 use crate::untyped::items;

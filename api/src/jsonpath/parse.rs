@@ -270,5 +270,5 @@ fn unescape(mut text: &str) -> Result<String> {
         text = &rest[length..];
     }
     bytes.extend(text.bytes());
-    Ok(skiff_json::lossy(&bytes).into_owned())
+    Ok(skiff_text::json::lossy(&bytes).into_owned())
 }

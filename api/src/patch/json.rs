@@ -8,7 +8,7 @@
 //! - Only `replace` and `test` accept the empty path.
 
 use serde_json::Value;
-use skiff_json::size;
+use skiff_text::json::size;
 
 use super::PatchError;
 

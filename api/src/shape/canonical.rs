@@ -46,7 +46,7 @@ fn canonicalize_value(value: &mut Value, shape: Shape) -> Result<(), QuantityErr
     match (shape, value) {
         (Shape::Struct(shape) | Shape::Open(shape), value) => canonicalize_struct(value, shape),
         (Shape::Number, value) => {
-            skiff_json::make_integers(value);
+            skiff_text::json::make_integers(value);
             Ok(())
         }
         (Shape::List(item), Value::Array(items)) => {

@@ -14,7 +14,7 @@ const ZERO_TIME: &str = "0001-01-01T00:00:00";
 ///
 /// - A `null` item of a list or value of a map becomes the zero value. For example,
 ///   `labels: {a: null}` is a label with an empty value.
-/// - Bytes in any spelling that [`skiff_json::bytes`] accepts become plain base64.
+/// - Bytes in any spelling that [`skiff_text::json::bytes`] accepts become plain base64.
 /// - `apiVersion` and `kind` are removed from a whole object inside a list, such as a claim
 ///   template.
 /// - A missing required time becomes Go's zero time, because typed clients reject `null`. Some Go
@@ -39,7 +39,7 @@ pub fn repair(value: &mut Value, shape: Shape) -> bool {
         (Shape::Map(item), Value::Object(map)) => {
             make_list_or_map_values_decodable(map.values_mut(), item.shape())
         }
-        (Shape::Bytes, value) => skiff_json::bytes(value).is_some_and(|bytes| {
+        (Shape::Bytes, value) => skiff_text::json::bytes(value).is_some_and(|bytes| {
             let before = std::mem::replace(value, BASE64_STANDARD.encode(bytes).into());
             before != *value
         }),

@@ -14,8 +14,8 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use skiff_metrics::Family;
 use skiff_store::Store;
+use skiff_util::metrics::Family;
 
 use crate::masters;
 use crate::pki::Pki;

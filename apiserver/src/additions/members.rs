@@ -197,9 +197,9 @@ pub struct JoinAnswer {
     /// The name and the content of each key file that all masters share.
     pub keys: Vec<(String, String)>,
     /// The address ranges for pods.
-    pub cluster_cidr: skiff_ip::Cidrs,
+    pub cluster_cidr: skiff_util::ip::Cidrs,
     /// The address ranges for Services.
-    pub service_cidr: skiff_ip::Cidrs,
+    pub service_cidr: skiff_util::ip::Cidrs,
 }
 
 /// The names of the key and certificate files that all masters share.

@@ -84,7 +84,7 @@ pub(crate) async fn issue_certificate(
         &request.public_key,
         &id,
         lifetime,
-        skiff_clock::now(),
+        skiff_util::clock::now(),
     );
     Ok(json!({
         "certificate": certificate.map_err(internal)?,
@@ -96,7 +96,7 @@ pub(crate) async fn issue_certificate(
 /// Parses the configured lifetime of certificates. An invalid setting results in the default
 /// lifetime, because a mistake in the setting must not stop renewals.
 fn lifetime_or_default(setting: Option<&str>) -> Duration {
-    match setting.map(skiff_duration::parse_lenient) {
+    match setting.map(skiff_text::duration::parse_lenient) {
         None => DEFAULT_LIFETIME,
         Some(Some(time)) if ALLOWED_LIFETIME_SECONDS.contains(&time.as_secs()) => time,
         Some(_) => {

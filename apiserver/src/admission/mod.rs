@@ -438,7 +438,7 @@ impl Chain {
         if exists() || self.objects.entry("", "namespaces", "", namespace).is_none() {
             return;
         }
-        let deadline = skiff_clock::after(tokio::time::Instant::now(), SERVICE_ACCOUNT_WAIT);
+        let deadline = skiff_util::clock::after(tokio::time::Instant::now(), SERVICE_ACCOUNT_WAIT);
         while !exists() && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

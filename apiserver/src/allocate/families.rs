@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 use skiff_api::catalogue::FieldError;
 use skiff_api::untyped::Place as _;
-use skiff_ip::{Cidrs, Family};
+use skiff_util::ip::{Cidrs, Family};
 
 use super::{cluster_ips, strings_in_array};
 use crate::error::invalid_field;

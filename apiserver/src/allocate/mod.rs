@@ -19,8 +19,8 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use skiff_api::catalogue::{FieldError, Resource};
 use skiff_api::untyped::Place as _;
-use skiff_ip::Cidrs;
 use skiff_store::{Compare, Draft, Entry, Key, KeyRange, Snapshot, Write};
+use skiff_util::ip::Cidrs;
 
 use crate::error::{ApiError, invalid_field};
 use crate::stored::object;

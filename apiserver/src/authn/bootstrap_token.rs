@@ -54,7 +54,7 @@ pub(crate) fn signing_key(object: &Value, now: Timestamp) -> Option<(String, Str
 
 fn secret_data_text(object: &Value, key: &str) -> Option<String> {
     let text = object["data"][key].as_str()?;
-    Some(String::from_utf8_lossy(&skiff_json::base64(text)?).into_owned())
+    Some(String::from_utf8_lossy(&skiff_text::json::base64(text)?).into_owned())
 }
 
 /// Returns the ID and the secret part of the bootstrap token in the Secret `object`. Returns `None`

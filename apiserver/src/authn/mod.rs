@@ -80,7 +80,7 @@ impl Peer {
         verifier: &ClientVerifier,
         chain: &[CertificateDer<'_>],
     ) -> Result<Self, PkiError> {
-        verifier.verify(chain, skiff_clock::now())?;
+        verifier.verify(chain, skiff_util::clock::now())?;
         ClientCertificate::read(&chain[0]).map(Self::Certificate)
     }
 }
@@ -117,7 +117,7 @@ impl Authenticator {
     /// Returns the user who sent a request, from the request's headers and the connection's client
     /// certificate in `peer`. Impersonation is applied later; see [`impersonation`].
     pub fn authenticate(&self, headers: &HeaderMap, peer: &Peer) -> Result<UserInfo, ApiError> {
-        self.authenticate_at_time(headers, peer, skiff_clock::now())
+        self.authenticate_at_time(headers, peer, skiff_util::clock::now())
     }
 
     /// Whether the client has presented a certificate that is invalid, is revoked, or has expired
@@ -144,7 +144,7 @@ impl Authenticator {
             times.extend(bootstrap_token::expiry(&self.objects, token));
         }
         // A credential that has already expired is not the one by which the client has access.
-        let recently = skiff_clock::earlier(skiff_clock::now(), Duration::from_secs(1));
+        let recently = skiff_util::clock::earlier(skiff_util::clock::now(), Duration::from_secs(1));
         times.into_iter().filter(|time| *time > recently).min()
     }
 

@@ -82,7 +82,7 @@ impl Authenticator {
         let secret = get_unless_terminating("secrets", &claims.secret)?;
         let account = get_unless_terminating("serviceaccounts", &claims.name)?;
         let user = service_account_user(&claims.namespace, &claims.name, meta::uid(&account));
-        let stored_token = skiff_json::base64(secret["data"]["token"].as_str()?)?;
+        let stored_token = skiff_text::json::base64(secret["data"]["token"].as_str()?)?;
         // Comparing digests prevents timing attacks on the token.
         let is_stored_token = Sha256::digest(stored_token) == Sha256::digest(token);
         if !is_stored_token

@@ -40,7 +40,7 @@ impl Authenticator {
         name: &str,
         request: Value,
     ) -> Result<Value, ApiError> {
-        self.request_token_at(namespace, name, request, skiff_clock::now())
+        self.request_token_at(namespace, name, request, skiff_util::clock::now())
     }
 
     /// Fills in the default lifetime and audiences if a TokenRequest omits them, so that admission

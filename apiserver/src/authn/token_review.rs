@@ -17,7 +17,7 @@ impl Authenticator {
     /// Whether a SubjectAccessReview contains a certificate that is revoked or cannot be read.
     pub(crate) fn has_revoked_certificate(&self, review: &Value) -> bool {
         items(&review["spec"]["extra"][CERTIFICATE_KEY]).iter().any(|encoded| {
-            let der = skiff_json::base64(text(encoded)).unwrap_or_default();
+            let der = skiff_text::json::base64(text(encoded)).unwrap_or_default();
             let certificate = ClientCertificate::read(&der.into()).ok();
             certificate.is_none_or(|read| self.pki.revocations().cover_certificate(&read))
         })
@@ -32,7 +32,7 @@ impl Authenticator {
             audiences.push(self.issuer());
         }
         let token = review["spec"]["token"].as_str().unwrap_or_default().trim_end();
-        let status = match self.authenticate_token(token, &audiences, skiff_clock::now()) {
+        let status = match self.authenticate_token(token, &audiences, skiff_util::clock::now()) {
             Some((user, matching_audiences)) => json!({
                 "authenticated": true,
                 "user": user_value(&with_authenticated_group(user)),

@@ -11,8 +11,8 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::RwLock;
 use serde_json::Value;
-use skiff_panics::{Work, catch};
 use skiff_store::{Entry, Event, KeyRange, Revision, Snapshot, Store, StoreError};
+use skiff_util::panics::{Work, catch};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -22,7 +22,7 @@ use parking_lot::RwLock;
 use serde_json::Value;
 use skiff_api::catalogue::Catalogue;
 use skiff_api::openapi;
-use skiff_panics::{Work, spawn_blocking};
+use skiff_util::panics::{Work, spawn_blocking};
 use tokio::sync::Mutex;
 
 use crate::error::ApiError;
@@ -134,7 +134,7 @@ impl OpenApiDocuments {
         // time.
         let generated = spawn_blocking(Work::Request, "the OpenAPI document", move || {
             let generated = document.generate(&catalogue);
-            skiff_malloc::trim();
+            skiff_util::malloc::trim();
             if let Some(bytes) = &generated {
                 let mut cache = documents.cache.write();
                 cache.insert(document, (hash, bytes.clone()));

@@ -37,7 +37,7 @@ async fn run_in_each_term(
         // `wait_for` fails when the store has closed, which ends the loop.
         while let Ok(term) = leadership.wait_for(|now| now.is_leader).await.map(|now| now.term) {
             tokio::select! {
-                () = skiff_panics::keep_running(name, || work(term)) => return,
+                () = skiff_util::panics::keep_running(name, || work(term)) => return,
                 _ = leadership.wait_for(|now| !now.is_leader || now.term != term) => {}
             }
         }

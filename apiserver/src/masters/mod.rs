@@ -23,8 +23,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use jiff::fmt::rfc2822::DateTimeParser;
 use kube::client::Body;
-use skiff_clock::WallTimer;
 use skiff_store::{Draft, KeyRange, Leadership, Store, StoreError, Txn, Write};
+use skiff_util::clock::WallTimer;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -167,7 +167,7 @@ impl Masters {
         let port = self.local_address.port();
         let is_only_master = masters == [self.local_address];
         if is_only_master && ip.is_loopback() && self.own_node.get().is_some() {
-            vec![SocketAddr::new(skiff_ip::Family::of(ip).offline(), port)]
+            vec![SocketAddr::new(skiff_util::ip::Family::of(ip).offline(), port)]
         } else {
             masters.to_vec()
         }
@@ -199,7 +199,10 @@ impl Masters {
         }
         let date = response.headers().get(http::header::DATE)?;
         let date = DateTimeParser::new().parse_timestamp(date.as_bytes()).ok()?;
-        response.status().is_success().then(|| date.duration_since(skiff_clock::now()).as_secs())
+        response
+            .status()
+            .is_success()
+            .then(|| date.duration_since(skiff_util::clock::now()).as_secs())
     }
 
     /// Hands over the leadership whenever this master's clock jumps and no longer agrees with any

@@ -194,7 +194,7 @@ fn health_response(page: &str, checks: &[NamedCheckResult], verbose: bool) -> Re
     response.headers_mut().insert(header::CONTENT_TYPE, plain);
     // Other machines compare their clocks with this `Date` header. Set the header here, because the
     // date that hyper would add stops advancing after the system clock is set back.
-    let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&skiff_clock::now());
+    let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&skiff_util::clock::now());
     let date = date.ok().and_then(|date| HeaderValue::try_from(date).ok());
     response.headers_mut().extend(date.map(|date| (header::DATE, date)));
     response

@@ -9,8 +9,8 @@ use prometheus::{
     HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 use skiff_api::catalogue;
-use skiff_metrics::{Family, build_info, process};
 use skiff_store::{Snapshot, Stats, Store};
+use skiff_util::metrics::{Family, build_info, process};
 
 use crate::request::info::RequestInfo;
 
@@ -151,26 +151,27 @@ impl Metrics {
         aggregated: Family,
         backups: [Family; 2],
     ) -> Response<Body> {
-        let mut text = skiff_metrics::registered(&self.registry);
+        let mut text = skiff_util::metrics::registered(&self.registry);
         text += &copy_durations_as_service_level_metric(&text);
         // The scheduler and the controllers run in the same process, so include their metrics from
         // the default registry.
-        text += &skiff_metrics::registered(prometheus::default_registry());
+        text += &skiff_util::metrics::registered(prometheus::default_registry());
         let quota = Family::gauge("skiff_store_quota_bytes", "Quota for live keys and values.");
         let computed = [
             self.in_flight_requests_metric(),
             aggregated,
             quota.with(&[], quota_bytes),
             object_count_metric(&source.snapshot()),
-            skiff_panics::metric(),
+            skiff_util::panics::metric(),
             build_info(crate::discovery::KUBERNETES_VERSION),
             Family::counter("apiserver_request_terminations_total", "Requests refused under load.")
                 .with(&[("code", "429")], self.rejected.get()),
         ]
         .into_iter()
         .chain(backups);
-        text +=
-            &skiff_metrics::page(computed.chain(store_metrics(&source.stats())).chain(process()));
+        text += &skiff_util::metrics::page(
+            computed.chain(store_metrics(&source.stats())).chain(process()),
+        );
         let mut response = Response::new(Body::from(text));
         let media = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
         response.headers_mut().insert(header::CONTENT_TYPE, media);
@@ -290,8 +291,10 @@ mod tests {
         let info = RequestInfo::parse(&Method::GET, &"/api/v1/pods".parse().unwrap());
         let running = metrics.begin_request(&info);
         metrics.finish_request(running, StatusCode::OK, Duration::from_millis(3));
-        let mut text = skiff_metrics::registered(&metrics.registry);
-        text += &skiff_metrics::page(store_metrics(&Stats::default()).into_iter().chain(process()));
+        let mut text = skiff_util::metrics::registered(&metrics.registry);
+        text += &skiff_util::metrics::page(
+            store_metrics(&Stats::default()).into_iter().chain(process()),
+        );
         text += &copy_durations_as_service_level_metric(&text);
         for part in [
             "apiserver_request_sli_duration_seconds_count{",

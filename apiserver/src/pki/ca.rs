@@ -22,8 +22,8 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject};
-use skiff_clock::{EARLIEST_PLAUSIBLE, earlier, later};
 use skiff_http::x509;
+use skiff_util::clock::{EARLIEST_PLAUSIBLE, earlier, later};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::{

@@ -3,7 +3,7 @@
 
 use std::{fs, io, os::unix::fs::DirBuilderExt, path::Path};
 
-pub use skiff_files::Access;
+pub use skiff_util::files::Access;
 
 use super::PkiError;
 
@@ -14,7 +14,7 @@ pub fn ensure_dir(dir: &Path) -> Result<(), PkiError> {
 
 /// Replaces the content of `path`.
 pub fn write(path: &Path, content: &[u8], access: Access) -> Result<(), PkiError> {
-    skiff_files::replace(path, content, access).map_err(file_error_mapper(path))
+    skiff_util::files::replace(path, content, access).map_err(file_error_mapper(path))
 }
 
 /// Reads a text file. Returns `None` if the file does not exist.

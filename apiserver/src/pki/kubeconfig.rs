@@ -44,8 +44,9 @@ impl std::str::FromStr for Kubeconfig {
     type Err = KubeconfigError;
 
     fn from_str(text: &str) -> Result<Self, KubeconfigError> {
-        let explain = |error| skiff_yaml::mistakes::in_text(text).unwrap_or(error);
-        let file = skiff_yaml::read(text).map_err(explain).map_err(serde_yaml::Error::custom)?;
+        let explain = |error| skiff_text::yaml::mistakes::in_text(text).unwrap_or(error);
+        let file =
+            skiff_text::yaml::read(text).map_err(explain).map_err(serde_yaml::Error::custom)?;
         let missing = KubeconfigError::Missing;
         let current_or_first =
             |list: List| list.current(&file).unwrap_or(&file[list.name][0][list.kind]);
@@ -76,12 +77,13 @@ pub fn read(path: &Path) -> io::Result<Value> {
     if !path.is_file() {
         return Err(io::Error::other("the kubeconfig is not a regular file"));
     }
-    let text = skiff_yaml::decode(&fs::read(path)?).map_err(io::Error::other)?;
+    let text = skiff_text::yaml::decode(&fs::read(path)?).map_err(io::Error::other)?;
     // Reject duplicate keys. They appear if a user has joined two kubeconfigs with `cat`, and
     // merging into such a file would keep only the last value of each key.
-    skiff_yaml::read_settings(&text)
-        .map_err(|error| io::Error::other(skiff_yaml::mistakes::in_text(&text).unwrap_or(error)))?;
-    let file = skiff_yaml::read(&text).map_err(io::Error::other)?;
+    skiff_text::yaml::read_settings(&text).map_err(|error| {
+        io::Error::other(skiff_text::yaml::mistakes::in_text(&text).unwrap_or(error))
+    })?;
+    let file = skiff_text::yaml::read(&text).map_err(io::Error::other)?;
     let is_kubeconfig = file.is_object() && file.get("kind").is_none_or(|kind| kind == "Config");
     if file.is_null() || is_kubeconfig {
         return Ok(file);
@@ -95,7 +97,8 @@ pub fn read(path: &Path) -> io::Result<Value> {
 /// master renews on its own, so the renewed certificates can differ. Therefore only the original
 /// certificate is compared.
 pub fn trusts(cluster: &Value, ca_pem: &str) -> bool {
-    let entry_ca = cluster["certificate-authority-data"].as_str().and_then(skiff_json::base64);
+    let entry_ca =
+        cluster["certificate-authority-data"].as_str().and_then(skiff_text::json::base64);
     let entry_ca = entry_ca.and_then(|pem| String::from_utf8(pem).ok()).unwrap_or_default();
     entry_ca.split("-----END").next().is_some_and(|first_certificate| {
         !first_certificate.is_empty() && ca_pem.starts_with(first_certificate)
@@ -128,7 +131,7 @@ pub fn render(
         "current-context": context,
         "preferences": {},
     });
-    Ok(skiff_yaml::write_config(&config).map_err(serde_yaml::Error::custom)?)
+    Ok(skiff_text::yaml::write_config(&config).map_err(serde_yaml::Error::custom)?)
 }
 
 #[cfg(test)]

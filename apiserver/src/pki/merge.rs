@@ -67,16 +67,16 @@ impl Entries<'_> {
         if desired == observed {
             return Ok(desired);
         }
-        let text = skiff_yaml::write_config(&desired).map_err(io::Error::other)?;
+        let text = skiff_text::yaml::write_config(&desired).map_err(io::Error::other)?;
         if self.is_renewal() && path.exists() {
             if USERS.get(&observed, &self.choose_entry_names(&observed).user).is_none() {
                 // The administrator's key is new in this file. Make the file private, so that its
                 // earlier readers do not get the key.
                 fs::set_permissions(&path, PermissionsExt::from_mode(0o600))?;
             }
-            skiff_files::rewrite(&path, text.as_bytes())?;
+            skiff_util::files::rewrite(&path, text.as_bytes())?;
         } else {
-            skiff_files::replace(&path, text.as_bytes(), skiff_files::Access::Private)?;
+            skiff_util::files::replace(&path, text.as_bytes(), skiff_util::files::Access::Private)?;
         }
         Ok(desired)
     }
@@ -193,7 +193,7 @@ impl Entries<'_> {
         let is_our_user = |user: &Value| match self.login {
             Login::Renewal(identity) | Login::Admin(identity) | Login::Named(_, identity) => {
                 let existing_certificate =
-                    user["client-certificate-data"].as_str().and_then(skiff_json::base64);
+                    user["client-certificate-data"].as_str().and_then(skiff_text::json::base64);
                 existing_certificate.is_some_and(|pem| {
                     subject_and_issuer(&pem)
                         == subject_and_issuer(identity.certificate_pem.as_bytes())
@@ -291,7 +291,7 @@ mod tests {
     fn a_renewal_converts_the_key_of_an_earlier_release() {
         let key_pem =
             rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
-        let mut file = skiff_yaml::read(&original_kubeconfig()).unwrap();
+        let mut file = skiff_text::yaml::read(&original_kubeconfig()).unwrap();
         file["users"][0]["user"]["client-key-data"] = STANDARD.encode(&key_pem).into();
         let same = Issued { key_pem, ..fake_identity("old") };
         let renewed = entries_for("one", Login::Renewal(&same)).merge(&file).unwrap();
@@ -308,7 +308,7 @@ mod tests {
             ("/current-context", ""),
             ("/clusters/0/cluster/server", "https://master.test:6443"),
         ] {
-            let mut file = skiff_yaml::read(&original_kubeconfig()).unwrap();
+            let mut file = skiff_text::yaml::read(&original_kubeconfig()).unwrap();
             *file.pointer_mut(place).unwrap() = edit.into();
             let renewed =
                 entries_for("one", Login::Renewal(&fake_identity("new"))).merge(&file).unwrap();
@@ -319,8 +319,8 @@ mod tests {
 
     #[test]
     fn foreign_entries_are_kept_and_a_new_cluster_at_the_same_url_becomes_current() {
-        let mut file = skiff_yaml::read(&original_kubeconfig()).unwrap();
-        let foreign = ca::CertificateAuthority::generate(skiff_clock::now()).unwrap();
+        let mut file = skiff_text::yaml::read(&original_kubeconfig()).unwrap();
+        let foreign = ca::CertificateAuthority::generate(skiff_util::clock::now()).unwrap();
         file["users"][0]["user"]["client-certificate-data"] =
             STANDARD.encode(foreign.certificate_pem).into();
         let new = fake_identity("new");

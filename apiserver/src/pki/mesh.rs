@@ -38,7 +38,7 @@ pub(crate) fn issue_spiffe_certificate(
     // Start from the parameters of a long-lived certificate, which is backdated by a day. So the
     // certificate is also valid on nodes whose clocks are behind.
     let mut params = ca::leaf_certificate_params(&Leaf::client("", &[]), now)?;
-    params.not_after = SystemTime::from(skiff_clock::later(now, lifetime)).into();
+    params.not_after = SystemTime::from(skiff_util::clock::later(now, lifetime)).into();
     params.distinguished_name = DistinguishedName::new();
     params.subject_alt_names = vec![SanType::URI(spiffe_id.try_into()?)];
     params.extended_key_usages = vec![ServerAuth, ClientAuth];
@@ -57,7 +57,7 @@ impl Pki {
             &key,
             skiff_api::mesh::MASTER,
             ca::DAY,
-            skiff_clock::now(),
+            skiff_util::clock::now(),
         )?;
         let client_certificate =
             CurrentCertificate::new(&Issued { certificate_pem, key_pem: key.serialize_pem() })?;

@@ -152,7 +152,7 @@ impl Pki {
         config: PkiConfig,
         addresses: Vec<IpAddr>,
     ) -> Result<Self, PkiError> {
-        let now = skiff_clock::now();
+        let now = skiff_util::clock::now();
         let dir = dir(&config.data_dir);
         files::ensure_dir(&dir)?;
         let ca = CertificateAuthority::open(&dir, now)?;
@@ -290,7 +290,7 @@ impl Pki {
             Some(stored) => stored,
             None => {
                 let issued =
-                    self.ca.issue_after(&admin_leaf(), skiff_clock::now(), &revocations)?;
+                    self.ca.issue_after(&admin_leaf(), skiff_util::clock::now(), &revocations)?;
                 save_certificate(&dir, "admin", &issued);
                 issued
             }
@@ -302,7 +302,7 @@ impl Pki {
         };
         let url = format!("https://{}", SocketAddr::new(host, server.port()));
         let url_file = self.config.data_dir.join(URL_FILE);
-        if let Err(error) = skiff_files::ensure(&url_file, url.as_bytes(), Access::Private) {
+        if let Err(error) = skiff_util::files::ensure(&url_file, url.as_bytes(), Access::Private) {
             // Only log the error, because a master must be able to start when its disk is full.
             tracing::warn!(%error, "cannot write {}", url_file.display());
         }
@@ -327,7 +327,7 @@ impl Pki {
     /// Replaces the machine's addresses in the server's certificate.
     pub fn set_addresses(&self, addresses: Vec<IpAddr>) -> Result<(), PkiError> {
         *self.addresses.lock() = addresses;
-        self.ensure_leaves(skiff_clock::now())
+        self.ensure_leaves(skiff_util::clock::now())
     }
 
     /// Renews each of the server's leaf certificates that needs a renewal, and uses the new
@@ -363,8 +363,8 @@ impl Pki {
     /// `server` is the API server's address, which is written into the kubeconfig.
     pub async fn keep_fresh(&self, server: SocketAddr, cancel: CancellationToken) {
         loop {
-            let timer = skiff_clock::WallTimer::start();
-            let now = skiff_clock::now();
+            let timer = skiff_util::clock::WallTimer::start();
+            let now = skiff_util::clock::now();
             if self.ca.is_due_for_renewal(now) {
                 tracing::warn!(
                     "the CA's certificate is due for renewal; restart Skiff to renew it"
@@ -376,7 +376,7 @@ impl Pki {
             if let Err(error) = renewed {
                 tracing::error!(%error, "cannot renew certificates, will try again");
             }
-            let pause = timer.wait_until(skiff_clock::later(now, RENEWAL_PERIOD));
+            let pause = timer.wait_until(skiff_util::clock::later(now, RENEWAL_PERIOD));
             if cancel.run_until_cancelled(pause).await.is_none() {
                 return;
             }
@@ -439,7 +439,7 @@ fn serving_certificate_spec(config: &PkiConfig, machine_addresses: &[IpAddr]) ->
     let mut addresses = vec![
         IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(Ipv6Addr::LOCALHOST),
-        skiff_ip::Family::of(config.advertise).private(),
+        skiff_util::ip::Family::of(config.advertise).private(),
         config.advertise,
         config.service_ip,
     ];
@@ -467,14 +467,14 @@ pub fn admin(
 ) -> Result<Issued, PkiError> {
     match read_unrevoked_admin(ca, dir, revocations)? {
         Some(stored) => Ok(stored),
-        None => ca.issue_after(&admin_leaf(), skiff_clock::now(), revocations),
+        None => ca.issue_after(&admin_leaf(), skiff_util::clock::now(), revocations),
     }
 }
 
 /// Issues an administrator's certificate for one of Skiff's own commands. No revocation covers this
 /// certificate, so it must never be saved or leave the process.
 pub fn command_identity(ca: &CertificateAuthority) -> Result<Issued, PkiError> {
-    ca.issue_dated(&admin_leaf(), skiff_clock::now(), revocation::IRREVOCABLE)
+    ca.issue_dated(&admin_leaf(), skiff_util::clock::now(), revocation::IRREVOCABLE)
 }
 
 fn read_unrevoked_admin(
@@ -482,7 +482,8 @@ fn read_unrevoked_admin(
     dir: &Path,
     revocations: &Revocations,
 ) -> Result<Option<Issued>, PkiError> {
-    let stored = read_reusable_certificate(ca, dir, "admin", &admin_leaf(), skiff_clock::now())?;
+    let stored =
+        read_reusable_certificate(ca, dir, "admin", &admin_leaf(), skiff_util::clock::now())?;
     Ok(stored.filter(|admin| {
         ClientCertificate::from_pem(admin.certificate_pem.as_bytes())
             .is_ok_and(|certificate| !revocations.cover_certificate(&certificate))

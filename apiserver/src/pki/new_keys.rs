@@ -19,7 +19,7 @@ pub struct NewKeys {
 impl NewKeys {
     /// Generates the CA, the key that signs ServiceAccount tokens, and the encryption key.
     pub fn generate() -> Result<Self, PkiError> {
-        let ca = CertificateAuthority::generate(skiff_clock::now())?;
+        let ca = CertificateAuthority::generate(skiff_util::clock::now())?;
         let token_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let key: [u8; 32] = rand::random();
         let texts = [

@@ -7,7 +7,7 @@ use http::{HeaderMap, header};
 use http_body_util::BodyExt as _;
 use serde_json::Value;
 use skiff_api::catalogue::{FieldValidation, field_problems, unknown_field};
-use skiff_yaml::Document;
+use skiff_text::yaml::Document;
 
 use crate::error::ApiError;
 use crate::request::protobuf;
@@ -148,7 +148,7 @@ pub(super) type JsonReader = fn(&[u8]) -> serde_json::Result<Value>;
 
 /// Parses a request body that contains an object of a built-in kind.
 pub(crate) fn parse<'a>(headers: &HeaderMap, bytes: &'a [u8]) -> Result<ParsedBody<'a>, ApiError> {
-    parse_with_reader(headers, bytes, skiff_json::read_typed)
+    parse_with_reader(headers, bytes, skiff_text::json::read_typed)
 }
 
 /// Parses a request body in the format that its `Content-Type` header specifies. Without that
@@ -206,7 +206,7 @@ pub(crate) fn try_parse_any_format(headers: &HeaderMap, bytes: &[u8]) -> Option<
 /// Parses JSON that need not be an object of a built-in kind. The parser limits the depth of
 /// nesting.
 pub(crate) fn parse_json(bytes: &[u8]) -> Result<Value, ApiError> {
-    parse_json_with(bytes, skiff_json::read)
+    parse_json_with(bytes, skiff_text::json::read)
 }
 
 pub(super) fn parse_json_with(bytes: &[u8], reader: JsonReader) -> Result<Value, ApiError> {
@@ -222,7 +222,7 @@ pub(super) fn parse_json_with(bytes: &[u8], reader: JsonReader) -> Result<Value,
 
 /// Parses a YAML body. The parser limits the document's size and depth of nesting.
 pub(crate) fn parse_yaml(bytes: &[u8]) -> Result<Document, ApiError> {
-    skiff_yaml::read_untrusted(bytes)
+    skiff_text::yaml::read_untrusted(bytes)
         .map_err(|why| ApiError::bad_request(format!("error converting YAML to JSON: yaml: {why}")))
 }
 

@@ -92,8 +92,11 @@ impl BodyType {
         bytes: &[u8],
         warnings: &mut Vec<String>,
     ) -> Result<Value, ApiError> {
-        let reader =
-            if self.is_custom_resource() { skiff_json::read } else { skiff_json::read_typed };
+        let reader = if self.is_custom_resource() {
+            skiff_text::json::read
+        } else {
+            skiff_text::json::read_typed
+        };
         let body::ParsedBody { value: mut object, source } =
             body::parse_with_reader(&call.headers, bytes, reader)?;
         self.check_and_set_type(&mut object)?;
@@ -201,7 +204,7 @@ fn invalid_base64_message(resource: &Resource, object: &Value) -> Option<String>
         ("", "ConfigMap") => ("binaryData", "data"),
         _ => return None,
     };
-    let is_plain = |value: &Value| value.is_string() && skiff_json::bytes(value).is_none();
+    let is_plain = |value: &Value| value.is_string() && skiff_text::json::bytes(value).is_none();
     let (key, _) = object[field].as_object()?.iter().find(|(_, value)| is_plain(value))?;
     Some(format!(
         "illegal base64 data in {field}[{key:?}]; encode it, or move it to {plain_text_field}"

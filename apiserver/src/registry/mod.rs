@@ -72,7 +72,8 @@ pub(crate) mod fuzzing {
     ) -> Result<serde_json::Value, crate::error::ApiError> {
         let pods = skiff_api::catalogue::find("", "v1", "pods");
         let shape = pods.and_then(|pods| pods.behaviour.shape());
-        super::verbs::patch::Patch::parse(headers, bytes, skiff_json::read)?.apply(target, shape)
+        super::verbs::patch::Patch::parse(headers, bytes, skiff_text::json::read)?
+            .apply(target, shape)
     }
 
     /// Parses a request body into a JSON value. Also runs the search for duplicate fields, so that

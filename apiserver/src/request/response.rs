@@ -47,7 +47,7 @@ pub(crate) fn encode_response(
         }
         Encoding::Json => Ok(json_response(code, Body::from(value.to_string() + "\n"))),
         Encoding::Yaml => {
-            let text = skiff_yaml::write(value).map_err(failed)?;
+            let text = skiff_text::yaml::write(value).map_err(failed)?;
             let mut response = json_response(code, Body::from(text));
             let media = HeaderValue::from_static("application/yaml");
             response.headers_mut().insert(header::CONTENT_TYPE, media);

@@ -121,7 +121,7 @@ impl<S> IoTimeout<S> {
         }
 
         // The write is blocked. Start the timer, unless an earlier poll has already started it.
-        let deadline = skiff_clock::after(Instant::now(), self.write_timeout);
+        let deadline = skiff_util::clock::after(Instant::now(), self.write_timeout);
         let start_timer = || Box::pin(tokio::time::sleep_until(deadline));
         let timer = self.blocked_write_timer.get_or_insert_with(start_timer);
 

@@ -34,7 +34,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use skiff_http::Listeners;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -389,8 +389,8 @@ impl ConnectionHandler {
         // connection is closed if its certificate is invalid or expires soon. An HTTP/2
         // connection is closed when its invalid or expired certificate has caused a 401.
         let is_http2 = request.version() == Version::HTTP_2;
-        let now = skiff_clock::now();
-        let soon = skiff_clock::later(now, CERTIFICATE_EXPIRY_MARGIN);
+        let now = skiff_util::clock::now();
+        let soon = skiff_util::clock::later(now, CERTIFICATE_EXPIRY_MARGIN);
         let authenticator = &self.service.0.authenticator;
         let is_last_request = !is_http2 && authenticator.refuses_certificate(&self.peer, soon);
         let cancel_if_unauthorized =

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube::core::Status;
-use skiff_panics::keep_running;
+use skiff_util::panics::keep_running;
 
 use super::ApiServer;
 use crate::authz::{self, aggregation as role_aggregation};
@@ -72,7 +72,7 @@ impl ApiServer {
         self.start_restoring_kubernetes_service();
         self.spawn(async {
             tokio::time::sleep(HEAP_TRIM_DELAY).await;
-            skiff_malloc::trim();
+            skiff_util::malloc::trim();
         });
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use skiff_api::cluster_settings::ClusterSettings;
-use skiff_panics::keep_running;
+use skiff_util::panics::keep_running;
 
 use super::ApiServer;
 use crate::additions::scheduled_backups::{self, Master, Nodes, Settings};

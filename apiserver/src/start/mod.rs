@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use skiff_http::Listeners;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;

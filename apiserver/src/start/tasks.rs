@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use skiff_panics::keep_running;
+use skiff_util::panics::keep_running;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 

@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use skiff_http::{Stream, TlsStream};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::error::{ApiError, internal};
@@ -265,14 +265,14 @@ pub(super) async fn run_tunnel(
     };
     let mut client: Box<dyn Stream> = Box::new(TokioIo::new(client));
     if is_framed {
-        client = Box::new(skiff_websocket::Framed::new(client));
+        client = Box::new(skiff_http::websocket::Framed::new(client));
     }
     let mut agent = TokioIo::new(agent);
     skiff_client::tunnel(client, &mut agent, TUNNEL_BUFFER_BYTES).await;
     if is_framed {
         // The last bytes of an upload may still be in the socket to the agent. Keep the socket open
         // until the agent has read them and has closed the connection.
-        let _ = tokio::time::timeout(UPLOAD_TIMEOUT, skiff_websocket::linger(agent)).await;
+        let _ = tokio::time::timeout(UPLOAD_TIMEOUT, skiff_http::websocket::linger(agent)).await;
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use futures::{SinkExt as _, StreamExt as _};
 use skiff_http::Stream;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;

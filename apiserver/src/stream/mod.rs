@@ -26,7 +26,7 @@ use axum::body::Body;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::Value;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::error::{ApiError, internal};
@@ -262,7 +262,7 @@ impl Streams {
             error.headers_mut().insert(http::header::CONNECTION, close);
             return Ok(error);
         }
-        let is_framed = skiff_websocket::is_websocket(response.headers());
+        let is_framed = skiff_http::websocket::is_websocket(response.headers());
         Ok(self.spawn_relay(hyper::upgrade::on(&mut request), &mut response, is_framed))
     }
 

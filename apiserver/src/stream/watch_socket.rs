@@ -4,7 +4,7 @@ use axum::body::Body;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use http::request::Parts;
 use http::{Response, StatusCode};
-use skiff_websocket::{Message, Upgrade, tokens};
+use skiff_http::websocket::{Message, Upgrade, tokens};
 
 /// The maximum size in bytes of a message from the client. It is small, because the client of a
 /// watch has no need to send data.

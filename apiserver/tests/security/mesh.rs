@@ -132,7 +132,7 @@ async fn a_certificate_has_one_name_and_is_no_user_of_the_api() {
         assert!(!leaf.is_ca());
         let issued = leaf.validity().not_before.timestamp() + 86400;
         assert_eq!(leaf.validity().not_after.timestamp() - issued, seconds, "{setting}");
-        assert!(server.server.pki().verifier().verify(&chain, skiff_clock::now()).is_err());
+        assert!(server.server.pki().verifier().verify(&chain, skiff_util::clock::now()).is_err());
     }
 }
 

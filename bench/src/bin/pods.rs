@@ -250,7 +250,7 @@ impl Drop for Lab {
         if let Err(error) = self.run_lab_command(&["down"]) {
             eprintln!("cannot stop the lab: {error:#}");
         }
-        if let Err(error) = skiff_files::remove_tree(self.dir.path()) {
+        if let Err(error) = skiff_util::files::remove_tree(self.dir.path()) {
             eprintln!("cannot remove the lab's directory: {error}");
         }
     }

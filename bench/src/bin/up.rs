@@ -191,7 +191,7 @@ impl Drop for Cluster {
         // `skiff down` has already stopped the process. Waiting only collects the exit status, so
         // that no zombie process remains.
         let _ = self.process.wait();
-        if let Err(error) = skiff_files::remove_tree(self.dir.path()) {
+        if let Err(error) = skiff_util::files::remove_tree(self.dir.path()) {
             eprintln!("cannot remove the cluster's directory: {error}");
         }
     }

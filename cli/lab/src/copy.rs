@@ -9,7 +9,7 @@ use std::process::Command;
 
 use rustix::fs::{FallocateFlags, Mode, OFlags, SeekFrom, fallocate, fsync, openat, seek, syncfs};
 use rustix::io::Errno;
-use skiff_files::tree;
+use skiff_util::files::tree;
 
 /// The largest number of files that are synced one by one. For more files, one sync of the whole
 /// file system is cheaper.

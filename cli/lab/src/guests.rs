@@ -135,7 +135,7 @@ impl Lab {
             let name = record.file_name().to_string_lossy().into_owned();
             let recorded_pid = name.split('-').next().and_then(|number| number.parse().ok());
             if recorded_pid.and_then(process_identity) != Some(name) {
-                skiff_files::remove_tree(&record.path())?;
+                skiff_util::files::remove_tree(&record.path())?;
             }
         }
         Ok(())
@@ -148,7 +148,7 @@ impl Lab {
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
             let Ok(pid) = entry.file_name().to_string_lossy().parse() else { continue };
             let is_on_machine =
-                skiff_files::is_same_place(&entry.path().join("ns/net"), &namespace);
+                skiff_util::files::is_same_place(&entry.path().join("ns/net"), &namespace);
             if is_on_machine && !spared.contains(&pid) && self.descends_from_guest(machine, pid) {
                 guests.push(pid);
             }

@@ -9,8 +9,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
-use skiff_files::lab_paths::{LAB_DIR_VARIABLE, LabPaths};
-use skiff_files::{Access, trusted};
+use skiff_util::files::lab_paths::{LAB_DIR_VARIABLE, LabPaths};
+use skiff_util::files::{Access, trusted};
 
 use crate::plan::{Machine, Plan, PlanError, Role, Size};
 use crate::{process, switch};
@@ -47,7 +47,7 @@ pub enum LabError {
     #[error(transparent)]
     Plan(#[from] PlanError),
     /// The directory has no lab.
-    #[error("there is no lab in {dir}; start one with `skiff lab up --dir {quoted}`", dir = .0.display(), quoted = skiff_advice::quote(.0))]
+    #[error("there is no lab in {dir}; start one with `skiff lab up --dir {quoted}`", dir = .0.display(), quoted = skiff_util::advice::quote(.0))]
     Missing(PathBuf),
     /// The directory already contains a lab, and its numbers of machines differ from the numbers
     /// that the user requested.
@@ -158,7 +158,7 @@ impl Lab {
         let file = self.plan.dir.join("lab.json");
         with_io_context(
             "write lab.json",
-            text.and_then(|text| skiff_files::ensure(&file, &text, Access::Public)),
+            text.and_then(|text| skiff_util::files::ensure(&file, &text, Access::Public)),
         )
     }
 
@@ -176,7 +176,7 @@ impl Lab {
         // Refuse a copy of a lab's directory, because it would act on the processes, namespaces and
         // volumes of the original. To make the copy work, remove the original with `lab down`, and
         // move the copy to the original's path.
-        if !skiff_files::is_same_place(dir, &plan.dir) {
+        if !skiff_util::files::is_same_place(dir, &plan.dir) {
             let original_dir = plan.dir.display();
             let why = format!(
                 "this lab was made in {original_dir}, and works only there; move it back, or \
@@ -309,7 +309,7 @@ impl Lab {
         }
         with_io_context(
             format!("make {}", data_dir.display()),
-            skiff_files::private::create_dir(&data_dir),
+            skiff_util::files::private::create_dir(&data_dir),
         )?;
         command.args(["--node-ip", &machine.ips().to_string(), "--data-dir"]).arg(&data_dir);
         command.args(["--node-lease-seconds", NODE_LEASE_SECONDS]);
@@ -341,7 +341,7 @@ impl Lab {
             self.stop(master)?;
         }
         let written =
-            skiff_files::ensure(&self.plan.dir.join(MASTER_NODES_FILE), b"", Access::Public);
+            skiff_util::files::ensure(&self.plan.dir.join(MASTER_NODES_FILE), b"", Access::Public);
         with_io_context(format!("write the lab's file `{MASTER_NODES_FILE}`"), written)
     }
 
@@ -358,7 +358,8 @@ impl Lab {
     /// the format of the flag `--without`. It takes effect at the masters' next start.
     pub fn set_without(&self, parts: &str) -> Result<(), LabError> {
         let file = self.plan.dir.join("without");
-        let written = skiff_files::replace(&file, parts.as_bytes(), skiff_files::Access::Public);
+        let written =
+            skiff_util::files::replace(&file, parts.as_bytes(), skiff_util::files::Access::Public);
         with_io_context("write the lab's file `without`", written)
     }
 
@@ -562,7 +563,7 @@ pub fn free_port(dir: &Path) -> io::Result<u16> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use skiff_files::remove_tree;
+    use skiff_util::files::remove_tree;
 
     use super::*;
     use crate::removal::format_error_chain;
@@ -647,7 +648,7 @@ mod tests {
         assert!(share(&["/a/../etc"]).is_err() && share(&["/a\n/"]).is_err());
 
         // A lab of an earlier release has no list.
-        fs::remove_file(dir.path().join(skiff_files::lab_paths::SHARED_PATHS_FILE)).unwrap();
+        fs::remove_file(dir.path().join(skiff_util::files::lab_paths::SHARED_PATHS_FILE)).unwrap();
         assert_eq!(share(&[]).unwrap(), ["/"].map(PathBuf::from));
         assert_eq!(share(&["none", "/c"]).unwrap(), ["/c"].map(PathBuf::from));
     }

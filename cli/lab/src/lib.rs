@@ -22,6 +22,10 @@
 //! Left out: any knowledge of Kubernetes. This crate only starts processes with command lines. The
 //! caller asks the API server whether a node is Ready.
 
+// The printing macros of this crate replace the standard macros in all modules.
+#[macro_use]
+extern crate skiff_util;
+
 pub mod plan;
 
 pub mod netns;
@@ -37,6 +41,8 @@ mod private;
 mod removal;
 pub mod saved;
 mod vacancy;
+
+pub mod learn;
 
 pub use lab::{Lab, LabError};
 pub use plan::{Machine, Plan, Role, Size};

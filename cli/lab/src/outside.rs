@@ -15,7 +15,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
-use skiff_files::{Access, remove_tree};
+use skiff_util::files::{Access, remove_tree};
 
 use crate::lab::{Lab, LabError, refuse_with_reason, with_io_context};
 use crate::plan::Machine;
@@ -69,7 +69,7 @@ impl Lab {
         }
         with_io_context(
             what,
-            skiff_files::ensure(&self.internet_access_marker_path(), b"", Access::Public),
+            skiff_util::files::ensure(&self.internet_access_marker_path(), b"", Access::Public),
         )
     }
 

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use skiff_ip::{Cidrs, Family, Ips};
+use skiff_util::ip::{Cidrs, Family, Ips};
 
 /// The first two bytes of the lab's IPv4 network, which exists only in the lab's namespaces. This
 /// network differs from the networks of Docker, Vagrant and home routers.

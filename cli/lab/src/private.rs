@@ -3,8 +3,8 @@
 //! The lab's directory itself stays as it is. It may contain the user's files, and commands that
 //! run without root look there to tell the user how to get access.
 
-use skiff_files::lab_paths::SHARED_PATHS_FILE;
-use skiff_files::private::{close_data_dir, close_unless_link};
+use skiff_util::files::lab_paths::SHARED_PATHS_FILE;
+use skiff_util::files::private::{close_data_dir, close_unless_link};
 
 use crate::lab::{Lab, LabError, SAVED_STATES_DIR, with_io_context};
 use crate::removal::LAB_WIDE_FILES;

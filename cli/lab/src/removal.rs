@@ -4,8 +4,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use skiff_files::lab_paths::SHARED_PATHS_FILE;
-use skiff_files::{data_dir, remove_tree};
+use skiff_util::files::lab_paths::SHARED_PATHS_FILE;
+use skiff_util::files::{data_dir, remove_tree};
 
 use crate::lab::{
     Lab, LabError, RESET_MARKER_FILE, SAVED_STATES_DIR, SETTINGS_FILES, STATE_DIR_SUFFIX,

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
-use skiff_files::{Access, data_dir, remove_tree};
+use skiff_util::files::{Access, data_dir, remove_tree};
 
 use crate::copy::{copy_files_recursively, copy_volume_image, move_entries_into, sync_tree};
 use crate::lab::{
@@ -78,7 +78,7 @@ impl<'a> States<'a> {
             sync_tree(&staging)?;
             let flags = if state.exists() { RenameFlags::EXCHANGE } else { RenameFlags::empty() };
             renameat_with(CWD, &staging, CWD, &state, flags)?;
-            skiff_files::sync_parent(&state)?;
+            skiff_util::files::sync_parent(&state)?;
             remove_tree(&staging)
         };
         with_io_context(format!("save {}", state.display()), commit())
@@ -92,7 +92,7 @@ impl<'a> States<'a> {
         remove_with_error_context(&staging, remove_tree)?;
         with_io_context(
             format!("delete {}", state.display()),
-            skiff_files::rename(&state, &staging),
+            skiff_util::files::rename(&state, &staging),
         )?;
         remove_with_error_context(&staging, remove_tree)
     }
@@ -114,7 +114,7 @@ impl<'a> States<'a> {
         let marker = plan.dir.join(RESET_MARKER_FILE);
         with_io_context(
             "begin the reset",
-            skiff_files::replace(&marker, name.as_bytes(), Access::Public),
+            skiff_util::files::replace(&marker, name.as_bytes(), Access::Public),
         )?;
         lab.plan.machines.iter().rev().try_for_each(|machine| lab.kill(machine))?;
         for machine in &lab.plan.machines {

@@ -14,7 +14,7 @@ use netlink_packet_route::address::AddressHeaderFlags;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth, RouteMessageBuilder};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use crate::netns;
 use crate::plan::{Machine, Plan, prefix_len};

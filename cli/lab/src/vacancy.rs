@@ -11,7 +11,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use skiff_files::{Access, remove_tree};
+use skiff_util::files::{Access, remove_tree};
 
 use crate::lab::{Lab, LabError, refuse_with_reason, with_io_context};
 use crate::plan::{Machine, Role};
@@ -159,7 +159,7 @@ impl Lab {
 
     fn write_vacancy_marker(&self, machine: &Machine, content: &str) -> Result<(), LabError> {
         let marker = self.vacancy_marker(machine);
-        let written = skiff_files::replace(&marker, content.as_bytes(), Access::Public);
+        let written = skiff_util::files::replace(&marker, content.as_bytes(), Access::Public);
         with_io_context(format!("write {}", marker.display()), written)
     }
 }

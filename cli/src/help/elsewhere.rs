@@ -7,7 +7,7 @@
 
 use std::ffi::OsString;
 
-use skiff_advice::quote;
+use skiff_util::advice::quote;
 
 use super::entry::ExtraCommandHelp;
 
@@ -34,7 +34,7 @@ pub(super) fn suggest_other_program(
     words: &[OsString],
     sudo: &str,
 ) -> Option<String> {
-    let words = skiff_advice::shown_arguments(words.iter().skip(1).cloned());
+    let words = skiff_util::advice::shown_arguments(words.iter().skip(1).cloned());
     let words = Vec::from_iter(words.iter().map(|word| word.display().to_string()));
     let (other, role) = match program {
         "skiff" => ("skiffctl", "a verb of skiffctl, the client that works like kubectl"),

@@ -17,8 +17,8 @@ use skiff_apiserver::pki::kubeconfig::{self, CLUSTER, Kubeconfig};
 use skiff_apiserver::pki::revocation::Revocations;
 use skiff_apiserver::pki::revocation::storage::RevocationFile;
 use skiff_apiserver::pki::{self, CertificateAuthority, Issued};
-use skiff_files::is_same_place;
 use skiff_lab::{Lab, netns};
+use skiff_util::files::is_same_place;
 
 use crate::advice;
 
@@ -109,7 +109,7 @@ fn read_credentials(
 
 /// Reads a kubeconfig with an embedded client certificate.
 pub(super) fn read_kubeconfig_file(path: &Path) -> anyhow::Result<Kubeconfig> {
-    let read = || anyhow::Ok(skiff_yaml::decode(&fs::read(path)?)?.parse::<Kubeconfig>()?);
+    let read = || anyhow::Ok(skiff_text::yaml::decode(&fs::read(path)?)?.parse::<Kubeconfig>()?);
     read().with_context(|| format!("cannot use {}", path.display()))
 }
 
@@ -129,7 +129,7 @@ pub(super) fn find_keys_dir(dir: &Path) -> anyhow::Result<PathBuf> {
     let shown = dir.display();
     match File::open(keys.join("ca.key")).map_err(|error| error.kind()) {
         Err(ErrorKind::PermissionDenied) => {
-            let again = skiff_advice::repeat_with_sudo(&["KUBECONFIG"]);
+            let again = skiff_util::advice::repeat_with_sudo(&["KUBECONFIG"]);
             bail!("only root may read the keys in {shown}; run `{again}`")
         }
         Err(ErrorKind::NotFound) if dir.join("agent/pki").exists() => {

@@ -89,7 +89,7 @@ fn print_cluster_dir_if_ambiguous(chosen: PathBuf) -> PathBuf {
 fn find_other_cluster_dir(chosen: &Path) -> Option<PathBuf> {
     cluster_dirs_by_preference()
         .chain(install::node_dir())
-        .find(|dir| !skiff_files::is_same_place(dir, chosen))
+        .find(|dir| !skiff_util::files::is_same_place(dir, chosen))
 }
 
 fn cluster_dirs_by_preference() -> impl Iterator<Item = PathBuf> {

@@ -3,8 +3,8 @@
 use std::io::IsTerminal;
 use std::path::Path;
 
-use skiff_advice::{as_user, program, quote, sudo_user};
 use skiff_apiserver::pki::kubeconfig;
+use skiff_util::advice::{as_user, program, quote, sudo_user};
 
 use super::args::CommonArgs;
 use super::log::terminal;

@@ -13,14 +13,14 @@ use std::process::Command;
 /// `SKIFF_TOKEN`. The function then does not return.
 pub(super) fn move_token_to_environment() {
     // Without root, a daemon advises to repeat its command with sudo, which needs all arguments.
-    if !skiff_advice::is_root() {
+    if !skiff_util::advice::is_root() {
         return;
     }
     let mut arguments = env::args_os();
     let Some(name) = arguments.next() else { return };
     let (others, token) = split_off_token(arguments);
     let Some(token) = token else { return };
-    if skiff_advice::sudo_user().is_some() {
+    if skiff_util::advice::sudo_user().is_some() {
         eprintln!(
             "warning: every account of this machine can see the join token in the arguments of \
              sudo; after the join, run `skiff token delete ID` on a master"

@@ -12,8 +12,7 @@ use skiff_agent::address;
 use skiff_api::cluster_settings::ClusterSettings;
 use skiff_apiserver::pki::{Leaf, Pki};
 use skiff_apiserver::{ApiServer, recovery};
-use skiff_backup::{Generations, deliver};
-use skiff_ip::Family;
+use skiff_lifecycle::backup::{Generations, deliver};
 use skiff_lifecycle::decision::Refused;
 use skiff_lifecycle::disk::{self, store_dir};
 use skiff_lifecycle::join::NotJoined;
@@ -21,6 +20,7 @@ use skiff_lifecycle::leader::Leader;
 use skiff_lifecycle::ranges::Ranges;
 use skiff_lifecycle::start::{self, Opened, Settings};
 use skiff_store::Store;
+use skiff_util::ip::Family;
 use tracing::warn;
 
 use super::args::backups::BackupPlan;
@@ -200,7 +200,7 @@ impl ControlPlane {
             let user = format!("system:node:{name}");
             let mut leaf = Leaf::server(&user, vec![name.clone()], addresses.to_vec());
             leaf.organizations = vec!["system:nodes".to_owned()];
-            let issued = pki.ca().issue(&leaf, skiff_clock::now())?;
+            let issued = pki.ca().issue(&leaf, skiff_util::clock::now())?;
             Ok((issued.certificate_pem, issued.key_pem))
         })
     }

@@ -62,7 +62,7 @@ const EXIT_NEEDS_REPAIR: u8 = 78;
 /// If the binary is called under the name `skiffctl`, it runs as `skiffctl`. Packages therefore
 /// contain only one binary.
 pub fn main() -> ExitCode {
-    skiff_panics::install();
+    skiff_util::panics::install();
     let name = std::env::args_os().next().map(std::path::PathBuf::from);
     if name.is_some_and(|name| name.file_name() == Some(OsStr::new("skiffctl"))) {
         return crate::skiffctl::main();
@@ -78,7 +78,7 @@ pub fn main() -> ExitCode {
         .unwrap_or_else(|error| error.exit());
     scopes::declare_advice_scopes(&matches);
     // Check for root before the command runs, because the command may switch to another user.
-    let is_root = skiff_advice::is_root();
+    let is_root = skiff_util::advice::is_root();
     match dispatch_subcommand(&matches) {
         Ok(code) => code,
         Err(error)
@@ -90,7 +90,7 @@ pub fn main() -> ExitCode {
         Err(error) if !is_root && is_permission_denied(&error) => {
             // The suggested command keeps `KUBECONFIG`, because that variable may have selected the
             // cluster.
-            let again = skiff_advice::repeat_with_sudo(&["KUBECONFIG"]);
+            let again = skiff_util::advice::repeat_with_sudo(&["KUBECONFIG"]);
             report_failure(
                 &anyhow::anyhow!("{error:#}; to do it as root, run `{again}`"),
                 EXIT_FAILED,
@@ -290,7 +290,7 @@ fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Resu
 /// The part of [`block_on`] that does not depend on the future's type, so that it is not compiled
 /// again for each command.
 fn block_on_boxed<T>(command: LocalBoxFuture<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
-    skiff_malloc::limit_arenas();
+    skiff_util::malloc::limit_arenas();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let result = runtime.block_on(command);

@@ -13,9 +13,9 @@ use kube::Client;
 use skiff_apiserver::pki::CertificateAuthority;
 use skiff_apiserver::pki::revocation::Revocations;
 use skiff_apiserver::pki::revocation::storage::RevocationFile;
-use skiff_files::Access;
 use skiff_lab::Lab;
 use skiff_lifecycle::access::{Record, Revocation};
+use skiff_util::files::Access;
 
 use super::access;
 
@@ -48,7 +48,7 @@ pub(super) async fn record_revocation(
     let mut copy = read_lab_revocations(lab)?;
     copy.add(&[revocation]);
     let file = lab.join(LAB_REVOCATIONS_FILE);
-    skiff_files::replace(&file, copy.to_string().as_bytes(), Access::Private)
+    skiff_util::files::replace(&file, copy.to_string().as_bytes(), Access::Private)
         .with_context(|| format!("cannot write {}", file.display()))
 }
 

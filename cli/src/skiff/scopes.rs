@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use nix::unistd::{AccessFlags, access};
-use skiff_advice::{DATA_DIR, LAB_DIR, Scope, quote};
 use skiff_apiserver::pki::kubeconfig;
+use skiff_util::advice::{DATA_DIR, LAB_DIR, Scope, quote};
 
 /// The names of the commands that use this machine's own data directory. If a message suggests one
 /// of these commands, the current `--data-dir` may be added to the suggestion.
@@ -54,7 +54,7 @@ pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
     };
     let dir = given.as_deref().unwrap_or(DATA_DIR.default_path());
     // A master without a node can run without root, if the user may write to its directory.
-    let needs_root = skiff_advice::is_root() || access(dir, AccessFlags::W_OK).is_err();
+    let needs_root = skiff_util::advice::is_root() || access(dir, AccessFlags::W_OK).is_err();
     let with_dir = |commands| Scope::new(commands, needs_root, vec![DATA_DIR.with(dir)]);
     let mut scopes = match command {
         "lab" => {
@@ -86,7 +86,7 @@ pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
     if command != "agent" {
         scopes.push(Scope::new(&["skiffctl"], needs_root, vec![kubeconfig_flag(dir, needs_root)]));
     }
-    skiff_advice::declare(scopes);
+    skiff_util::advice::declare(scopes);
 }
 
 /// Returns the `--kubeconfig` flag that points `skiffctl` at the cluster whose data is in `dir`.
@@ -102,7 +102,7 @@ fn kubeconfig_flag(dir: &Path, needs_root: bool) -> String {
     let is_named = std::env::var_os("KUBECONFIG").is_some_and(|named| Path::new(&named) == file);
     // The `skiffctl` command that Skiff suggests may start with sudo, which drops `KUBECONFIG`.
     // That command then needs `--kubeconfig` even if the variable is set.
-    let is_kept = !needs_root || skiff_advice::is_root();
+    let is_kept = !needs_root || skiff_util::advice::is_root();
     match is_named && is_kept || dir == DATA_DIR.default_path() {
         true => String::new(),
         false => format!(" --kubeconfig {}", quote(&file)),

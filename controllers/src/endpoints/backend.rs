@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerPort, Node, ObjectReference, Pod, Service, ServicePort};
 use k8s_openapi::api::discovery::v1::EndpointHints;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use crate::framework::meta;
 use crate::framework::pods;

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::{Value, json};
 use skiff_client::Api;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 use tokio::sync::watch;
 
 use crate::framework::context::Context;

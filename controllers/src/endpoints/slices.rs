@@ -22,7 +22,7 @@ use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::backend::{Backend, BackendPort, is_headless, service_ip_families};
 use super::{HEADLESS_LABEL, find_backends, hints, trigger_time};

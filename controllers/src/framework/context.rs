@@ -35,7 +35,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 use skiff_client::Api;
-use skiff_panics::{Work, subtask};
+use skiff_util::panics::{Work, subtask};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 

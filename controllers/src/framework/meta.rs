@@ -176,7 +176,7 @@ pub(crate) fn selects(selector: &Selector, meta: &ObjectMeta) -> bool {
 
 /// Returns the current time in whole seconds, which is the precision of timestamps in API objects.
 pub(crate) fn now() -> Timestamp {
-    truncate_to_seconds(skiff_clock::now())
+    truncate_to_seconds(skiff_util::clock::now())
 }
 
 /// Removes the fraction of a second from a timestamp.

@@ -59,7 +59,7 @@ impl ReconcileRateLimit {
         // Take one token from the token bucket. The bucket then needs one more `REFILL_INTERVAL` to
         // become full.
         let refill_start = self.full_burst_at.max(now);
-        self.full_burst_at = skiff_clock::after(refill_start, REFILL_INTERVAL);
+        self.full_burst_at = skiff_util::clock::after(refill_start, REFILL_INTERVAL);
 
         // If the object's next reconciliation has to wait, record that the rate limit has been
         // reached.

@@ -219,7 +219,7 @@ pub(crate) fn availability(pod: &Pod, min_ready: Duration, now: Timestamp) -> Av
     let Some(became_ready) = ready_since(pod) else {
         return Availability::Unready;
     };
-    let ready_for = skiff_clock::elapsed(became_ready, now);
+    let ready_for = skiff_util::clock::elapsed(became_ready, now);
     let remaining = min_ready.saturating_sub(ready_for);
     if remaining.is_zero() { Availability::Available } else { Availability::In(remaining) }
 }

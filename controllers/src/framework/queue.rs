@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skiff_clock::WallTimer;
+use skiff_util::clock::WallTimer;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -169,7 +169,7 @@ impl UntypedQueue {
         }
 
         let delay = delay.min(MAX_DELAY);
-        self.state.lock().enqueue_at(key, skiff_clock::after(Instant::now(), delay));
+        self.state.lock().enqueue_at(key, skiff_util::clock::after(Instant::now(), delay));
         // Wake the task that sleeps in `next`, because the new delay may end before that task would
         // wake up by itself.
         self.key_added.notify_one();
@@ -197,7 +197,7 @@ impl UntypedQueue {
             // the wall clock jumps.
             tokio::select! {
                 () = self.key_added.notified() => {}
-                () = skiff_clock::sleep_until(next_due_time) => {}
+                () = skiff_util::clock::sleep_until(next_due_time) => {}
                 () = wall_timer.jumped() => {}
             }
         }
@@ -328,7 +328,7 @@ impl QueueState {
 
         // Normally the retry comes after `delay`. But a change of the failing object may fix the
         // error. After such a change, the retry may start as early as `earliest_retry`.
-        backoff.earliest_retry = skiff_clock::after(now, delay.min(MAX_BACKOFF_AFTER_CHANGE));
+        backoff.earliest_retry = skiff_util::clock::after(now, delay.min(MAX_BACKOFF_AFTER_CHANGE));
         delay
     }
 
@@ -635,7 +635,7 @@ mod tests {
         queue.add_after("delayed", hour);
         queue.add("running");
         queue.next().await;
-        let jump = async { skiff_clock::move_clock(skiff_clock::signed(hour)) };
+        let jump = async { skiff_util::clock::move_clock(skiff_util::clock::signed(hour)) };
         assert_eq!(tokio::join!(queue.next(), jump).0, "delayed");
         assert_eq!(start.elapsed(), Duration::ZERO);
         queue.add_after("running", hour);

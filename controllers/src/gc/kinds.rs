@@ -22,7 +22,7 @@ use kube::runtime::watcher::{self, Config, Event};
 use kube::{Api, Client, Resource};
 use parking_lot::Mutex;
 use skiff_client::watch_untyped;
-use skiff_panics::{Panicked, Work, guard};
+use skiff_util::panics::{Panicked, Work, guard};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -306,7 +306,7 @@ impl KindWatches {
                 outdated.notify_one();
             }
         };
-        let awaited_until = skiff_clock::after(Instant::now(), LIST_TIMEOUT);
+        let awaited_until = skiff_util::clock::after(Instant::now(), LIST_TIMEOUT);
         MetadataWatch { cache, awaited_until, _feed: AbortOnDropHandle::new(tokio::spawn(feed)) }
     }
 

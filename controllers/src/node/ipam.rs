@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use skiff_api::node::is_hollow;
 use skiff_api::pod::PREFERRED_POD_CIDRS;
-use skiff_ip::{Cidrs, Family};
+use skiff_util::ip::{Cidrs, Family};
 use tracing::info;
 
 use crate::framework::context::Context;

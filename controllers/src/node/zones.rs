@@ -139,7 +139,7 @@ impl ZoneEvictionLimiter {
             // The first node is ready again after an outage of the whole cluster. Give the other
             // nodes time to come back before any eviction starts.
             for zone in self.zones.values_mut() {
-                zone.last_eviction = Some((String::new(), skiff_clock::after(now, grace)));
+                zone.last_eviction = Some((String::new(), skiff_util::clock::after(now, grace)));
             }
         }
         let rates_now = self.eviction_rates_by_zone();
@@ -170,7 +170,8 @@ impl ZoneEvictionLimiter {
             Some((last, _)) if last == name => EvictionDecision::Now,
             Some((_, next)) if *next > now => EvictionDecision::In(next.duration_since(now)),
             _ => {
-                zone.last_eviction = Some((name.to_owned(), skiff_clock::after(now, interval)));
+                zone.last_eviction =
+                    Some((name.to_owned(), skiff_util::clock::after(now, interval)));
                 EvictionDecision::Now
             }
         }

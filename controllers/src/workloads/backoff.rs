@@ -84,7 +84,7 @@ impl PodCreationAttempts {
         {
             let factor = 1 << doublings.min(16);
             let back_off = FIRST_BACK_OFF.saturating_mul(factor).min(MAX_CREATION_BACK_OFF);
-            self.next_attempt_at = skiff_clock::after(now, back_off);
+            self.next_attempt_at = skiff_util::clock::after(now, back_off);
         }
     }
 }
@@ -134,7 +134,7 @@ impl<P: Eq + Hash> PodFailures<P> {
             None => FIRST_BACK_OFF,
         };
         let duration = duration.min(self.max_back_off);
-        let ends_at = skiff_clock::after(now, duration);
+        let ends_at = skiff_util::clock::after(now, duration);
         self.back_offs.insert(place, BackOff { duration, ends_at });
     }
 }

@@ -56,7 +56,7 @@ mod tests {
     fn embedded_yaml_reads_as_in_kubernetes() {
         for text in [TRAFFIC_POLICY_CRD, include_str!("../definitions/istio.yaml")] {
             let read: Value = serde_yaml::from_str(text).unwrap();
-            assert_eq!(read, skiff_yaml::read(text).unwrap());
+            assert_eq!(read, skiff_text::yaml::read(text).unwrap());
         }
     }
 

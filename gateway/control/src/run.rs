@@ -159,17 +159,17 @@ pub async fn run_until_moved(
                 state.apply_object_changes_to_proxy();
             }
             () = state.membership.leave_mesh_when_it_stops() => state.proxy.set_dialler(Dialler::default()),
-            () = skiff_clock::sleep_until(delayed_until) => {
+            () = skiff_util::clock::sleep_until(delayed_until) => {
                 state.apply_object_changes_to_proxy();
             }
-            () = skiff_clock::sleep_until(state.rebind_at), if delayed_until.is_none() => {
+            () = skiff_util::clock::sleep_until(state.rebind_at), if delayed_until.is_none() => {
                 state.apply_routing_table();
                 state.queue_service_and_address_updates();
             }
             () = state.writer.wait_for_work(), if delayed_until.is_none() => {}
             () = sleep(TRIM_PAUSE), if events_since_trim >= TRIM_EVENTS => {
                 events_since_trim = 0;
-                skiff_malloc::trim();
+                skiff_util::malloc::trim();
             }
         }
         if let Some(addresses) = state.changed_node_addresses() {
@@ -270,7 +270,7 @@ impl GatewayState {
         let mut unapplied = UnappliedChanges {
             changes,
             translated,
-            deadline: skiff_clock::after(now, MISSING_DATA_TIMEOUT),
+            deadline: skiff_util::clock::after(now, MISSING_DATA_TIMEOUT),
         };
         if let Some(earlier) = self.delayed.take() {
             unapplied.changes.touched.extend(earlier.changes.touched);
@@ -348,7 +348,7 @@ impl GatewayState {
         let had_failed = self.rebind_at.take().is_some();
         for (socket, result) in table.sockets.iter().zip(&results) {
             let Err(error) = result else { continue };
-            self.rebind_at = Some(skiff_clock::after(Instant::now(), REBIND_PAUSE));
+            self.rebind_at = Some(skiff_util::clock::after(Instant::now(), REBIND_PAUSE));
             if !had_failed {
                 warn!(
                     address = %socket.bind,

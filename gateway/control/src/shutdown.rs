@@ -128,16 +128,18 @@ impl Shutdown {
         awaited: impl FnOnce() -> ShutdownWaitReason,
     ) {
         let signalled_at = self.wait_for_stop_signal().await;
-        let latest = skiff_clock::after(signalled_at, LONGEST_WAIT);
+        let latest = skiff_util::clock::after(signalled_at, LONGEST_WAIT);
         let earlier_handover = self.handed_over_at.take();
         let deadline = match awaited() {
             ShutdownWaitReason::Nothing => return,
-            ShutdownWaitReason::Replacement => skiff_clock::after(signalled_at, AWAIT_REPLACEMENT),
+            ShutdownWaitReason::Replacement => {
+                skiff_util::clock::after(signalled_at, AWAIT_REPLACEMENT)
+            }
             ShutdownWaitReason::Handover => latest,
             ShutdownWaitReason::LateNodes => {
                 let handed_over_at = earlier_handover.unwrap_or_else(Instant::now);
                 self.handed_over_at = Some(handed_over_at);
-                skiff_clock::after(handed_over_at, AWAIT_LATE_NODES)
+                skiff_util::clock::after(handed_over_at, AWAIT_LATE_NODES)
             }
         };
         sleep_until(deadline.min(latest)).await;

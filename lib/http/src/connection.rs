@@ -15,7 +15,7 @@ use hyper::{Request, Response};
 pub use hyper_util::client::legacy::Client as Pool;
 use hyper_util::client::legacy::connect::Connect;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use skiff_panics::{Work, subtask};
+use skiff_util::panics::{Work, subtask};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
 

@@ -1,6 +1,6 @@
 //! Runs the tasks that hyper spawns, such as the task for each HTTP/2 stream.
 
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 
 /// Runs hyper's tasks on Tokio. If a task panics, only that task's stream or connection is closed.
 #[derive(Debug, Clone, Copy)]

@@ -18,6 +18,7 @@ mod crypto;
 mod executor;
 pub mod grpc;
 mod listeners;
+pub mod websocket;
 pub mod x509;
 
 #[cfg(test)]

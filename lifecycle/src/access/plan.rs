@@ -303,7 +303,9 @@ impl Plan {
         for (_, secret) in list_objects(earlier, &secret_key(TOKEN_PREFIX)) {
             let id = meta::name(&secret).trim_start_matches(TOKEN_PREFIX);
             let expiry = meta::parse_time(&secret_field(&secret, "expiration"));
-            if dns1123_label(id).is_empty() && expiry.is_none_or(|time| time > skiff_clock::now()) {
+            if dns1123_label(id).is_empty()
+                && expiry.is_none_or(|time| time > skiff_util::clock::now())
+            {
                 credentials.push((Credential::Token(id.to_owned()), secret));
             }
         }
@@ -426,7 +428,7 @@ fn read_revocations(state: &Snapshot) -> Revocations {
 fn new_secret(revocation: &stored::Revocation) -> Value {
     let mut secret = revocation.to_secret();
     secret.put(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());
-    secret.put(&["metadata", "creationTimestamp"], meta::rfc3339(skiff_clock::now()));
+    secret.put(&["metadata", "creationTimestamp"], meta::rfc3339(skiff_util::clock::now()));
     secret
 }
 

@@ -71,7 +71,7 @@ impl Revocation {
     /// `uid` is the UID of the ServiceAccount or Secret, if that object exists.
     pub fn new(action: Action, name: &str, uid: Option<String>) -> Self {
         Self {
-            time: Some(skiff_clock::now()),
+            time: Some(skiff_util::clock::now()),
             uid: uid.unwrap_or_else(|| NO_UID.to_owned()),
             name: name.to_owned(),
             action,

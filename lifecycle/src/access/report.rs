@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use skiff_advice::quote;
+use skiff_util::advice::quote;
 
 use super::plan::{Credential, Plan, RemovedSubject, RevokedCredential};
 

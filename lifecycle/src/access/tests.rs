@@ -260,7 +260,7 @@ async fn a_node_that_was_locked_out_after_the_backup_is_not_restored() {
     cluster.create(NODE, "1", json!({})).await;
     let before_theft = cluster.backup();
     let target = Target::User("system:node:n1".into());
-    let revocation = stored::Revocation { time: skiff_clock::now(), target };
+    let revocation = stored::Revocation { time: skiff_util::clock::now(), target };
     cluster.commit(vec![write_of_secret(&revocation), Write::Delete(NODE.into())]).await;
     let locked_out = cluster.backup();
     cluster.create(NODE, "2", json!({})).await;

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use skiff_advice::DATA_DIR;
+use skiff_util::advice::DATA_DIR;
 
 /// The reason why Skiff refuses to start or to repair a master, together with the recommended fix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use skiff_apiserver::recovery;
-use skiff_files::room::Thresholds;
+use skiff_util::files::room::Thresholds;
 
 use super::{PRIMARY_IPV6, RESTORING, membership, record, store_dir};
 
@@ -128,13 +128,13 @@ pub(crate) fn copy_essential_store_files(from: &Path, to: &Path) -> io::Result<(
 
 fn save_copy_of_master_files(data_dir: &Path, with_store: bool) -> anyhow::Result<PathBuf> {
     let parent_dir = data_dir.join(FORMER_DIR);
-    let now = skiff_clock::now().strftime("%Y%m%dT%H%M%SZ");
+    let now = skiff_util::clock::now().strftime("%Y%m%dT%H%M%SZ");
     let names = std::iter::once(now.to_string()).chain((2..).map(|count| format!("{now}-{count}")));
     let former =
         names.map(|name| parent_dir.join(name)).find(|dir| !dir.exists()).unwrap_or_default();
     let fill = || {
         let part = parent_dir.join("next.part");
-        skiff_files::remove_tree(&part)?;
+        skiff_util::files::remove_tree(&part)?;
         create_private_dir(&parent_dir)?;
         let files = [
             "pki",
@@ -148,7 +148,7 @@ fn save_copy_of_master_files(data_dir: &Path, with_store: bool) -> anyhow::Resul
         if with_store {
             copy_essential_store_files(&store_dir(data_dir), &store_dir(&part))?;
         }
-        skiff_files::rename(&part, &former)
+        skiff_util::files::rename(&part, &former)
     };
     fill().with_context(|| {
         format!("cannot save a copy of the present state in {}", former.display())
@@ -163,13 +163,13 @@ fn store_files() -> impl Iterator<Item = &'static str> {
 fn move_store(from: &Path, to: &Path, time: &str) -> io::Result<()> {
     create_private_dir(to)?;
     for name in store_files().filter(|name| from.join(name).symlink_metadata().is_ok()) {
-        let rename = || skiff_files::rename(&from.join(name), &to.join(name));
+        let rename = || skiff_util::files::rename(&from.join(name), &to.join(name));
         match rename() {
             Err(error) if error.kind() == ErrorKind::CrossesDevices => {
                 create_private_dir(&from.join(FORMER_DIR).join(time))?;
                 fs::remove_dir(to)?;
                 symlink(Path::new("../../store").join(FORMER_DIR).join(time), to)?;
-                skiff_files::sync_parent(to)?;
+                skiff_util::files::sync_parent(to)?;
                 rename()?;
             }
             renamed => renamed?,
@@ -200,5 +200,5 @@ fn copy_files(from: &Path, to: &Path, names: &[impl AsRef<Path>]) -> io::Result<
 
 fn create_private_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    skiff_files::sync_parent(dir)
+    skiff_util::files::sync_parent(dir)
 }

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use anyhow::Context;
 use skiff_apiserver::pki::{self, CertificateAuthority};
-use skiff_files::Access;
 use skiff_store::{Store, StoreConfig, StoreError};
+use skiff_util::files::Access;
 
 /// The secret key files. If they are lost, a cluster or its backups can no longer be used.
 const SECRET_FILES: [&str; 4] = ["sealing.key", "sealing.history", "ca.key", "sa.key"];
@@ -99,7 +99,7 @@ fn read_files(dir: &Path) -> anyhow::Result<KeyFiles> {
         if let Some(name) = path.file_name().filter(|_| path.is_file()) {
             let content = std::fs::read(&path);
             if content.is_err()
-                && !skiff_files::data_dir::is_ours(&format!("pki/{}", name.display()))
+                && !skiff_util::files::data_dir::is_ours(&format!("pki/{}", name.display()))
             {
                 continue;
             }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
-use skiff_ip::Cidrs;
+use skiff_util::ip::Cidrs;
 
 pub(crate) const FILE: &str = "master.json";
 

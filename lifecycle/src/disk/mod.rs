@@ -14,8 +14,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use skiff_files::Access;
-use skiff_ip::Family;
+use skiff_util::files::Access;
+use skiff_util::ip::Family;
 
 /// A marker file that exists while a repair is replacing the store. No release of Skiff opens the
 /// store while this file exists.
@@ -96,8 +96,9 @@ pub(crate) fn node_name(data_dir: &Path) -> anyhow::Result<Option<String>> {
 /// Whether the data directory contains files of pods, which a node has created.
 pub(crate) fn has_pods(data_dir: &Path) -> bool {
     let mut entries = std::fs::read_dir(data_dir.join("pods")).into_iter().flatten().flatten();
-    entries
-        .any(|pod| skiff_files::data_dir::is_ours(&format!("pods/{}", pod.file_name().display())))
+    entries.any(|pod| {
+        skiff_util::files::data_dir::is_ours(&format!("pods/{}", pod.file_name().display()))
+    })
 }
 
 /// Whether `path` exists. A path that cannot be checked counts as existing, so that an unreadable
@@ -118,7 +119,7 @@ pub(crate) fn read_trimmed(path: &Path) -> anyhow::Result<Option<String>> {
 
 /// Writes a file atomically. Does nothing if the file already has this content.
 pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> anyhow::Result<()> {
-    let written = skiff_files::ensure(path, content, Access::Private);
+    let written = skiff_util::files::ensure(path, content, Access::Private);
     written.with_context(|| format!("cannot write {}", path.display()))
 }
 
@@ -127,6 +128,7 @@ pub(crate) fn remove_durably(path: &Path) -> anyhow::Result<()> {
     if path.symlink_metadata().is_err() {
         return Ok(());
     }
-    let removed = skiff_files::remove_tree(path).and_then(|()| skiff_files::sync_parent(path));
+    let removed =
+        skiff_util::files::remove_tree(path).and_then(|()| skiff_util::files::sync_parent(path));
     removed.with_context(|| format!("cannot remove {}", path.display()))
 }

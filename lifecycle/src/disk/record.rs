@@ -166,7 +166,7 @@ impl Record {
     pub(crate) fn is_copy_of_other_data_dir(&self, data_dir: &Path) -> bool {
         let original = self.path.as_ref().map(PathBuf::from);
         original.is_some_and(|original| {
-            has_cluster(&original) && !skiff_files::is_same_place(&original, data_dir)
+            has_cluster(&original) && !skiff_util::files::is_same_place(&original, data_dir)
         })
     }
 }

@@ -12,8 +12,8 @@ use skiff_api::cluster_settings::ClusterSettings;
 use skiff_apiserver::Config;
 use skiff_apiserver::pki::{self, Pki};
 use skiff_hostnet::survey::Used;
-use skiff_ip::{Cidrs, Family};
 use skiff_store::{Contact, EtcdConfig, EtcdTls, PeerConfig, Store, StoreConfig};
+use skiff_util::ip::{Cidrs, Family};
 
 use crate::disk::membership::Membership;
 use crate::disk::record::Record;

@@ -19,7 +19,7 @@ use rtnetlink::Handle;
 use rtnetlink::packet_route::route::{RouteScope, RouteType};
 use rtnetlink::packet_route::rule::RuleAction;
 use skiff_hostnet::{nft, route};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 use tokio::sync::OnceCell;
 use tracing::warn;
 

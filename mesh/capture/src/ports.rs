@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::{fs, io};
 
 use skiff_hostnet::flows;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 const RESERVED_PORTS_SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 /// The maximum number of ports in the sysctl `ip_local_reserved_ports`. The kernel never picks

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::ops::Range;
 
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use crate::{Namespace, PodInfo, Role};
 

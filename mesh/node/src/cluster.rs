@@ -9,13 +9,13 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use crate::telemetry::Telemetry;
 use rand::seq::IndexedRandom as _;
 use skiff_gateway::table::Address;
 use skiff_gateway_control::mesh::Table;
 use skiff_mesh_capture::{Link, Scope};
 use skiff_mesh_identity::Certificates;
 use skiff_mesh_identity::directory::{Directory, PATIENCE, Workload};
-use skiff_mesh_telemetry::Telemetry;
 use tokio::sync::watch;
 
 use crate::ranges::ServiceRanges;

@@ -26,4 +26,6 @@ mod cluster;
 mod pod;
 mod ranges;
 
+mod telemetry;
+
 pub use run::{Config, run};

@@ -9,13 +9,13 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::telemetry::Side::{Destination, Source};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use skiff_gateway::server::{Hop, Proxy, Serving, Side};
 use skiff_gateway::table::Dialler;
 use skiff_mesh_capture::{Listener, Pod, Pods, Report, Role, Sockets};
 use skiff_mesh_identity::Held;
-use skiff_mesh_telemetry::Side::{Destination, Source};
 use tokio::sync::watch;
 use tracing::info;
 

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::telemetry::Telemetry;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kube::Client;
@@ -17,7 +18,6 @@ use skiff_gateway_control::mesh as control;
 use skiff_mesh_capture::{DIRECTORY, Link, Report};
 use skiff_mesh_identity::directory::{Directory, Process};
 use skiff_mesh_identity::{Certificates, Held};
-use skiff_mesh_telemetry::Telemetry;
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -199,7 +199,7 @@ async fn reconcile_until(
 /// does not trigger another pass.
 async fn trim_heap_when_idle() {
     sleep(HEAP_TRIM_DELAY).await;
-    skiff_malloc::trim();
+    skiff_util::malloc::trim();
     std::future::pending().await
 }
 

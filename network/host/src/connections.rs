@@ -38,7 +38,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use serde_json::{Value as Json, json};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use crate::nft::expr::{goto, header, ip, matches, meta, prefix, verdict};
 use crate::nft::{Hook, Rule, Table};

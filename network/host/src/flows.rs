@@ -18,7 +18,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use nix::libc;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use crate::messages::{
     dump_netfilter_objects, encode_attribute, encode_netfilter_request, find_address_attribute,

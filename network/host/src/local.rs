@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 /// Returns a node's fixed address ([`Family::private`]) with a prefix length. The node offers
 /// services to itself and to its pods at this address. The result is `127.0.0.115/8` for IPv4, and

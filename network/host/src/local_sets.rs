@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use rtnetlink::packet_route::route::RouteMessage;
 use serde_json::{Value as Json, json};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use crate::nft::expr::{ip, matches, meta, prefix};
 use crate::nft::{self, Table};

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use nix::libc;
 use rtnetlink::packet_core::NlasIterator;
 use rtnetlink::sys::{Socket, SocketAddr};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NetlinkMessage<'a> {

@@ -20,7 +20,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value as Json, json};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 use tokio::sync::{Mutex, Notify};
 
 use crate::nft::expr::{conntrack_field, ct_ip, has_ports, matches, meta, translated};

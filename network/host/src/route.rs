@@ -9,7 +9,7 @@ use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
 };
 use rtnetlink::{Handle, RouteMessageBuilder};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 /// The routing protocol number (`proto` in `ip route`) that marks the pod network's routes.
 pub const POD_PROTOCOL: u8 = 115;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use nix::libc;
 use rtnetlink::packet_core::NlasIterator;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use crate::messages::{dump_netfilter_objects, encode_attribute, find_attribute};
 

@@ -12,7 +12,7 @@ use std::net::{IpAddr, UdpSocket};
 use ipnet::IpNet;
 use nix::net::if_::if_indextoname;
 use rtnetlink::packet_route::route::{RouteMessage, RouteType};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use crate::route;
 

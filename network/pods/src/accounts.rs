@@ -33,7 +33,7 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 use skiff_hostnet::nft::expr::{goto, header, ip, matches, prefix, verdict};
 use skiff_hostnet::nft::{Hook, Table};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::senders::{ACCOUNT_LINKS_SET, arrives_through};
 

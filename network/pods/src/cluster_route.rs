@@ -25,7 +25,7 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::{Handle, IpVersion};
 use skiff_hostnet::route::{self, destination};
 use skiff_hostnet::survey::{self, overlap};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::NetworkError;
 use super::netlink::{

@@ -12,7 +12,7 @@ use std::io;
 use nix::sched::{CloneFlags, unshare};
 use rtnetlink::{LinkVeth, LinkVxlan};
 use skiff_hostnet::nft::{self, NftError};
-use skiff_ip::{Cidrs, Family};
+use skiff_util::ip::{Cidrs, Family};
 
 use super::netlink::connect_netlink;
 use super::tunnel::TUNNEL_ID;

@@ -45,7 +45,7 @@ use skiff_hostnet::flows::Judged;
 use skiff_hostnet::local_sets::is_local;
 use skiff_hostnet::nft::expr::{dnat, header, ip, jump, matches};
 use skiff_hostnet::nft::{Hook, Rule, Table, objects};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::TABLE;
 

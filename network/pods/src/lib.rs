@@ -38,6 +38,7 @@
 
 mod accounts;
 mod address;
+pub mod announcer;
 mod cluster_route;
 mod delete_batch;
 pub mod features;
@@ -69,7 +70,7 @@ use rtnetlink::Handle;
 use skiff_client::chain;
 use skiff_hostnet::nft::NftError;
 use skiff_hostnet::setting::SettingError;
-use skiff_ip::{Cidrs, Family, Ips};
+use skiff_util::ip::{Cidrs, Family, Ips};
 use tracing::info;
 
 use cluster_route::remove_routing_rules;

@@ -25,7 +25,7 @@ use nix::sched::{CloneFlags, setns};
 use rtnetlink::{Handle, LinkDelRequest, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 use skiff_hostnet::route::{self, destination};
 use skiff_hostnet::setting::Setting;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::NetworkError;
 

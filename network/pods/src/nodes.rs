@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Node;
 use skiff_client::{Cache, Change};
-use skiff_ip::{Family, Ips};
+use skiff_util::ip::{Family, Ips};
 
 use super::routes::{Peer, internal_ips};
 

@@ -27,13 +27,13 @@ use kube::Client;
 use kube::runtime::watcher;
 use netlink_packet_route::route::RouteMessage;
 use skiff_client::{Api, Reflector, chain, machine_problems, warnings};
-use skiff_clock::after;
 use skiff_hostnet::local_sets::LocalSets;
 use skiff_hostnet::nft;
 use skiff_hostnet::notices::{Interest, RouteNotices, TableNotices};
 use skiff_hostnet::pace::Pace;
 use skiff_hostnet::route::{self, destination, gateway};
-use skiff_ip::{Family, Ips};
+use skiff_util::clock::after;
+use skiff_util::ip::{Family, Ips};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -243,7 +243,7 @@ impl PodNetwork {
                         firewall_repair.schedule_repair_after_change();
                     }
                 }
-                () = skiff_clock::sleep_until(first_pass_time) => {}
+                () = skiff_util::clock::sleep_until(first_pass_time) => {}
             }
 
             // Update the routes at once when the Nodes have changed. Such an update is not a repair

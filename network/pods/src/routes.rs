@@ -30,7 +30,7 @@ use k8s_openapi::api::core::v1::Node;
 use netlink_packet_route::route::RouteMessage;
 use rtnetlink::Handle;
 use skiff_hostnet::route::{destination, gateway, output_interface};
-use skiff_ip::{Cidrs, Family, Ips};
+use skiff_util::ip::{Cidrs, Family, Ips};
 
 use super::NetworkError;
 use super::netlink::{InterfaceAddress, NetworkInterface, delete_route, ensure_route, route_to};

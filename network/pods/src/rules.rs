@@ -70,7 +70,7 @@ use skiff_hostnet::nft::expr::{
 };
 use skiff_hostnet::nft::{self, Hook, NftError, Rule, Table, objects};
 use skiff_hostnet::setting::Setting;
-use skiff_ip::{Family, Ips};
+use skiff_util::ip::{Family, Ips};
 
 use super::TABLE;
 use super::accounts::plan_account_guard;

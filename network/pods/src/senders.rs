@@ -33,7 +33,7 @@ use serde_json::{Value, json};
 use skiff_hostnet::nft::expr::{comes_from, goto, ip, matches, meta, prefix, verdict};
 use skiff_hostnet::nft::{self, Hook, Rule, Table};
 use skiff_hostnet::route;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::veth::VethPair;
 

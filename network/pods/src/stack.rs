@@ -24,7 +24,7 @@ use skiff_hostnet::route::{destination, output_interface};
 use skiff_hostnet::setting::{Setting, note_former, noted_former};
 use skiff_hostnet::survey::{self, Used};
 use skiff_hostnet::{flows, nft};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 use tracing::{info, warn};
 
 use super::TABLE;

@@ -57,7 +57,7 @@ use skiff_hostnet::nft::expr::{
     comes_from, goto, has_service_mark, ip, matches, meta, prefix, translated, verdict,
 };
 use skiff_hostnet::nft::{Hook, Table};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::senders::{DOCKER_BRIDGES_SET, POD_LINKS_SET, arrives_through};
 

@@ -26,7 +26,7 @@ use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, Neig
 use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVxlan};
 use sha2::{Digest, Sha256};
 use skiff_hostnet::route::is_link_local;
-use skiff_ip::{Cidrs, Family};
+use skiff_util::ip::{Cidrs, Family};
 
 use super::netlink::{
     InterfaceAddress, NetworkInterface, delete_link, ensure_address, ensure_neighbour, find_link,

@@ -31,7 +31,7 @@ use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth};
 use netlink_packet_route::route::RouteScope;
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth};
 use sha2::{Digest, Sha256};
-use skiff_ip::{Family, Ips};
+use skiff_util::ip::{Family, Ips};
 
 use super::netlink::{
     NetworkInterface, connect_netlink_in_namespace, delete_link, ensure_address, ensure_neighbour,

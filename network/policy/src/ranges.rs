@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use skiff_ip::{Family, is_offline};
+use skiff_util::ip::{Family, is_offline};
 
 /// A set of IPv4 and IPv6 addresses. It is stored as sorted ranges that do not overlap, each with
 /// its first and its last address.

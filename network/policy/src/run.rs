@@ -134,7 +134,7 @@ impl PolicyEnforcer {
                  them again"
             );
             let repair_at = self.next_repair.max(Instant::now());
-            self.next_repair = skiff_clock::after(repair_at, MIN_REPAIR_INTERVAL);
+            self.next_repair = skiff_util::clock::after(repair_at, MIN_REPAIR_INTERVAL);
             self.not_before = Some(repair_at);
         }
         Ok(())
@@ -165,7 +165,7 @@ impl PolicyEnforcer {
                 error,
                 "cannot load the rules for NetworkPolicies, will retry with a complete reload"
             );
-            self.not_before = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
+            self.not_before = Some(skiff_util::clock::after(Instant::now(), RETRY_DELAY));
         }
         self.publish_failure_state(loaded.as_ref().err());
         for waiter in

@@ -95,7 +95,7 @@ impl Watches {
                 view.remove_objects_missing_from_list(kind, &names);
                 if names.len() > LIST_PAGE_SIZE as usize {
                     drop(names);
-                    skiff_malloc::trim();
+                    skiff_util::malloc::trim();
                 }
             }
         }

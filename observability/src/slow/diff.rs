@@ -120,7 +120,7 @@ fn diff_list_items(indent: &str, old: &[Value], new: &[Value]) -> Vec<String> {
 
 /// Formats `value` as YAML, and puts `sign` and `indent` in front of each line.
 fn prefixed_yaml_lines(sign: char, indent: &str, value: &Value) -> Vec<String> {
-    let text = skiff_yaml::write(value).unwrap_or_else(|_| value.to_string());
+    let text = skiff_text::yaml::write(value).unwrap_or_else(|_| value.to_string());
     text.lines().map(|line| format!("{sign} {indent}{line}")).collect()
 }
 

@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 
 use serde_json::Value as Json;
 use skiff_hostnet::flows::Judged;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 use tracing::debug;
 
 use crate::rules::base::{BaseConfig, plan_base};

@@ -36,8 +36,8 @@ use hickory_server::net::runtime::Time;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use rand::seq::SliceRandom;
 use skiff_hostnet::{local, lookups};
-use skiff_ip::Family;
-use skiff_panics::{Work, guard};
+use skiff_util::ip::Family;
+use skiff_util::panics::{Work, guard};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
@@ -115,7 +115,7 @@ impl DnsServer {
             zone,
             view,
             listed,
-            listing_deadline: skiff_clock::after(Instant::now(), LISTING_GRACE),
+            listing_deadline: skiff_util::clock::after(Instant::now(), LISTING_GRACE),
             waiting_queries: PerClientLimiter::default(),
             allowed_machines,
         };

@@ -17,7 +17,7 @@ use kube::Client;
 use kube::runtime::watcher::Config;
 use skiff_api::dns::{NAME, NAMESPACE, Settings};
 use skiff_client::{Api, Change, Delays, Reflector};
-use skiff_files::Access;
+use skiff_util::files::Access;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
@@ -126,7 +126,7 @@ pub(super) async fn watch_dns_settings(
     let mut changes =
         Reflector::new(Api::<ConfigMap>::namespaced(client, NAMESPACE), only_this_config_map)
             .list_delays(LIST_DELAYS);
-    let loading_deadline = skiff_clock::after(Instant::now(), LISTING_GRACE);
+    let loading_deadline = skiff_util::clock::after(Instant::now(), LISTING_GRACE);
     let parse_settings = |data: &BTreeMap<String, String>| {
         let data = data.iter().map(|(key, text)| (key.as_str(), text.as_str()));
         let settings = Settings::read(data).unwrap_or_else(|mistake| {
@@ -177,7 +177,7 @@ pub(super) async fn watch_dns_settings(
             if let Some(directory) = file.parent() {
                 std::fs::create_dir_all(directory)?;
             }
-            skiff_files::ensure(&file, &serde_json::to_vec(&data)?, Access::Private)
+            skiff_util::files::ensure(&file, &serde_json::to_vec(&data)?, Access::Private)
         };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(save_settings).await {
             warn!(

@@ -20,7 +20,7 @@ use hickory_proto::serialize::binary::BinDecodable;
 use hickory_server::net::BufDnsStreamHandle;
 use hickory_server::net::xfer::Protocol;
 use hickory_server::server::{Request, ResponseHandle};
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;

@@ -16,7 +16,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use hickory_proto::op::ResponseCode;
 use parking_lot::Mutex;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 

@@ -137,7 +137,7 @@ use skiff_hostnet::nft::expr::{
     translated, verdict,
 };
 use skiff_hostnet::{connections, local};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::expr::{
     connection_state, goto_chain_for_destination, mark_connection, mark_packet,

@@ -6,7 +6,7 @@
 
 use serde_json::{Value as Json, json};
 use skiff_hostnet::nft::expr::{goto, has_service_mark, header, ip, meta, random};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::{MASQUERADE_MARK, MapName, Rule, Scope};
 

@@ -57,7 +57,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value as Json, json};
 use skiff_hostnet::nft::{self, Table};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use crate::view::Protocol;
 pub use skiff_hostnet::nft::{Hook, Rule};

@@ -18,7 +18,7 @@ use ipnet::IpNet;
 use serde_json::Value as Json;
 use skiff_hostnet::local_sets::is_local;
 use skiff_hostnet::nft::expr::{comes_from, goto, has_ports, matches, meta, verdict};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::expr::{dnat_to_endpoint_from_maps, mark_packet, rules_for_random_choice};
 use super::{Chain, Fragment, MapName, Rule, Scope, SetType};

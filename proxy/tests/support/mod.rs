@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use skiff_proxy::rules::base::BaseConfig;
 use skiff_proxy::rules::service::NodeContext;
-use skiff_test_netns::Namespace;
+use skiff_test_needs::netns::Namespace;
 
 /// Returns the configuration of the base nftables chains, with the default pod and service ranges.
 pub(crate) fn base_config() -> BaseConfig {

@@ -167,7 +167,7 @@ impl Scheduler {
     /// watch event.
     fn schedule_provisioner_check(&mut self, waiting_since: Instant) {
         let timeouts = [START_TIMEOUT, PROVISION_TIMEOUT];
-        let deadlines = timeouts.map(|timeout| skiff_clock::after(waiting_since, timeout));
+        let deadlines = timeouts.map(|timeout| skiff_util::clock::after(waiting_since, timeout));
         let next_deadline = deadlines.into_iter().find(|deadline| *deadline > Instant::now());
         let Some(deadline) = next_deadline else { return };
 

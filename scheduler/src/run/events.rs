@@ -19,7 +19,7 @@ use skiff_api::csi;
 use skiff_api::scheduling::Explanation;
 use skiff_api::volume::is_built_in;
 use skiff_client::Change;
-use skiff_panics::{Work, catch};
+use skiff_util::panics::{Work, catch};
 
 use super::quarantine::{ObjectsIgnoredAfterPanic, PanicSuspectObject};
 use super::{CacheRebuildReason, MainLoopMessage, Question, Scheduler, SyncedKinds};

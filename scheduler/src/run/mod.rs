@@ -61,7 +61,7 @@ use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::Client;
 use skiff_client::{Change, Recorder, RecorderOptions, chain};
-use skiff_panics::{Work, catch, subtask};
+use skiff_util::panics::{Work, catch, subtask};
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info};
@@ -321,14 +321,14 @@ impl Scheduler {
 
                 // An object that caused a panic is ignored for a while. Try it again when that time
                 // is over, but only if no other pod is ready to be scheduled.
-                () = skiff_clock::sleep_until(quarantine.next_object_retry_time()), if is_idle => {
+                () = skiff_util::clock::sleep_until(quarantine.next_object_retry_time()), if is_idle => {
                     return CacheRebuildReason::QuarantineOver;
                 }
 
                 // A pod may have reached its timeout while waiting for a volume. The scheduler
                 // checks such waiting pods only after a change to storage or nodes, so record a
                 // storage change to trigger the check.
-                () = skiff_clock::sleep_until(next_claim_check.map(Into::into)) => {
+                () = skiff_util::clock::sleep_until(next_claim_check.map(Into::into)) => {
                     self.waiting_for_claims.next_check = None;
                     self.changes.record(ClusterChangeKinds::STORAGE);
                 }
@@ -349,7 +349,7 @@ impl Scheduler {
                     }
                 }
 
-                () = skiff_clock::sleep_until(next_round.map(Into::into)) => {}
+                () = skiff_util::clock::sleep_until(next_round.map(Into::into)) => {}
             }
         }
     }

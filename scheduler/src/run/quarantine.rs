@@ -13,7 +13,7 @@ use std::collections::HashMap;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Resource, ResourceExt};
-use skiff_panics::Backoff;
+use skiff_util::panics::Backoff;
 use tokio::time::Instant;
 
 use crate::pod_info::{PodInfo, controlling_owner};
@@ -85,7 +85,7 @@ impl ObjectsIgnoredAfterPanic {
         let entry = self.entries.entry(subject.key).or_default();
         let now = Instant::now();
         let duration = entry.backoff.failed();
-        entry.release_time = Some(skiff_clock::after(now, duration));
+        entry.release_time = Some(skiff_util::clock::after(now, duration));
     }
 
     /// Returns `true` if the scheduler must currently ignore this object, because the object has

@@ -10,7 +10,7 @@ use kube::runtime::watcher;
 use kube::{Client, Resource};
 use serde::de::DeserializeOwned;
 use skiff_client::{Api, Change, Reflector};
-use skiff_panics::{Backoff, Work, guard};
+use skiff_util::panics::{Backoff, Work, guard};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

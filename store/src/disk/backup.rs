@@ -318,17 +318,17 @@ pub(super) fn restore_at_revision(
     apply_planned_writes(&mut machine, plan).map_err(|error| backup_disk_error(dir, &error))?;
     // Replace the store's files with the restored data. The file `RESTORING` exists during this
     // step, and keeps a half-written store from being opened.
-    skiff_files::private::create_dir(dir)
-        .and_then(|()| skiff_files::sync_parent(dir))
+    skiff_util::files::private::create_dir(dir)
+        .and_then(|()| skiff_util::files::sync_parent(dir))
         .map_err(to_backup_error)?;
     write_durably(&restoring_marker, b"").map_err(to_backup_error)?;
     store_paths
         .iter()
-        .try_for_each(|path| skiff_files::remove_tree(path))
+        .try_for_each(|path| skiff_util::files::remove_tree(path))
         .map_err(to_backup_error)?;
     write_store_files(dir, &machine, &cipher, choose_revision(machine.revision()))?;
     std::fs::remove_file(&restoring_marker).map_err(to_backup_error)?;
-    skiff_files::sync_parent(&restoring_marker).map_err(to_backup_error)?;
+    skiff_util::files::sync_parent(&restoring_marker).map_err(to_backup_error)?;
     Ok(Contents { revision: saved_revision, keys: machine.entries().len() as u64 })
 }
 

@@ -76,7 +76,7 @@ pub(crate) fn open(
     cipher: Arc<Cipher>,
 ) -> Result<LoadedStoreParts<EngineLog>, StoreError> {
     let dir = &config.dir;
-    skiff_files::private::create_dir(dir).map_err(|error| disk_error(dir, &error))?;
+    skiff_util::files::private::create_dir(dir).map_err(|error| disk_error(dir, &error))?;
     let lock = lock_data_dir(dir)?;
     if dir.join(RESTORING_FILE).exists() {
         let reason =

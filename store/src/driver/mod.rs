@@ -167,7 +167,7 @@ impl RequestRound {
     /// Reports the size of this batch's transactions to the memory allocator. Also reports their
     /// number, which is used to choose the thread's Linux scheduling policy.
     fn record_load(&self, scheduling: &mut ThreadSchedulingPolicy) {
-        skiff_malloc::record_work(self.txn_bytes);
+        skiff_util::malloc::record_work(self.txn_bytes);
 
         // The scheduling policy depends on how many clients write at the same time. So ignore a
         // batch that has only reads or peers' messages. An empty batch does count, because it shows
@@ -215,7 +215,7 @@ impl<L: LogStore> RaftDriver<L> {
         runtime: &Handle,
     ) -> DriverExit {
         let mut scheduling = ThreadSchedulingPolicy::default();
-        let mut next_tick = skiff_clock::after(tokio::time::Instant::now(), TICK);
+        let mut next_tick = skiff_util::clock::after(tokio::time::Instant::now(), TICK);
         loop {
             // Wait for a request, or for the Raft timer if the member needs it. Then take all
             // requests that have queued up.
@@ -236,7 +236,7 @@ impl<L: LogStore> RaftDriver<L> {
             // long pause, the clock advances by only one step.
             let now = tokio::time::Instant::now();
             if tick_due.is_some_and(|due| now >= due) {
-                next_tick = skiff_clock::after(now, TICK);
+                next_tick = skiff_util::clock::after(now, TICK);
                 self.core.tick();
             }
 

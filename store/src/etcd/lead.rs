@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skiff_clock::after;
+use skiff_util::clock::after;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 

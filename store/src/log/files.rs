@@ -69,7 +69,7 @@ fn rewrite_last_batch(path: &Path, content: &[u8]) -> io::Result<()> {
     let file = std::fs::File::options().write(true).open(path)?;
     file.write_all_at(&content[start..end], start as u64)?;
     file.sync_all()?;
-    skiff_files::sync_parent(path)
+    skiff_util::files::sync_parent(path)
 }
 
 /// Returns the files in `dir` that have the extension `suffix`, oldest first.

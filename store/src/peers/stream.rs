@@ -179,7 +179,8 @@ impl TlsPeerTransport {
         // Register the connection. This changes the list of peers' addresses, which the store's
         // writer thread also uses. So a panic here must end the whole process, and not only this
         // task.
-        let (requests, replaced) = skiff_panics::fatal(|| self.register_incoming_stream(greeting))?;
+        let (requests, replaced) =
+            skiff_util::panics::fatal(|| self.register_incoming_stream(greeting))?;
         let serve = async {
             loop {
                 let frame = read_frame(&mut stream).await?;

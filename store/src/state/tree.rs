@@ -127,7 +127,7 @@ impl SledStateDatabase {
         }
         drop(db);
         self.wait_until_closed()?;
-        skiff_malloc::trim();
+        skiff_util::malloc::trim();
         let result = result?;
         checksums::record_checksums(&self.dir, &self.checksums_path())
             .map_err(|error| database_io_error("synced", &error))?;
@@ -264,7 +264,7 @@ impl StateStore for SledStateDatabase {
     }
 
     fn delete_all(&mut self) -> Result<(), StateError> {
-        skiff_files::remove_tree(&self.dir)
+        skiff_util::files::remove_tree(&self.dir)
             .map_err(|error| database_io_error("removed", &error))?;
         remove_file_if_exists(&self.checksums_path())?;
         remove_file_if_exists(&self.in_use_marker_file_path())

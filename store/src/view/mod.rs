@@ -176,7 +176,7 @@ pub(crate) async fn drop_list_snapshots_as_they_expire(shared: Weak<SharedStoreS
     {
         tokio::time::sleep_until(next_expiry).await;
     }
-    skiff_malloc::trim();
+    skiff_util::malloc::trim();
 }
 
 impl SharedStoreState {
@@ -246,7 +246,7 @@ impl SharedStoreState {
     pub(crate) fn compact_history(&self, revision: Revision) -> Result<(), StoreError> {
         let mut view = self.view.write();
         view.history.check_can_resume_from(revision)?;
-        skiff_panics::fatal(|| view.history.drop_through(revision));
+        skiff_util::panics::fatal(|| view.history.drop_through(revision));
         Ok(())
     }
 
@@ -277,7 +277,7 @@ impl SharedStoreState {
         pins.retain(|pin| !pin.is_expired(now));
 
         let oldest_pin = pins.front()?;
-        Some(skiff_clock::after(oldest_pin.pinned_at, MAX_PIN_AGE))
+        Some(skiff_util::clock::after(oldest_pin.pinned_at, MAX_PIN_AGE))
     }
 
     /// Returns the state at `revision`. Uses the newest snapshot or a pinned snapshot if possible.

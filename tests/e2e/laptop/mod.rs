@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use skiff_test_netns::Namespace;
+use skiff_test_needs::netns::Namespace;
 use skiff_tests::{Cluster, Output, eventually, run, step, words};
 
 /// The time within which the cluster must recover from a network change. It is shorter than the

@@ -92,11 +92,11 @@ pub(super) fn lose_data_and_restore(world: &SoakLab, shop: &Shop, step: &Step) {
     umount2(&volume, MntFlags::empty()).unwrap();
     let [image, first] =
         [volume.with_extension("img"), world.lab.path().join(step.choose(&masters))];
-    [&volume, &image].iter().for_each(|path| skiff_files::remove_tree(path).unwrap());
+    [&volume, &image].iter().for_each(|path| skiff_util::files::remove_tree(path).unwrap());
     for dir in masters.iter().map(|master| world.lab.path().join(master)) {
-        skiff_files::remove_tree(&dir.join("store")).unwrap();
+        skiff_util::files::remove_tree(&dir.join("store")).unwrap();
         if dir != first {
-            skiff_files::remove_tree(&dir.join("master.json")).unwrap();
+            skiff_util::files::remove_tree(&dir.join("master.json")).unwrap();
         }
     }
     run(skiff(&["restore", path_str(&file), "--data-dir", path_str(&first)]), None).ok();
@@ -125,7 +125,7 @@ fn remove_newer_volumes(world: &SoakLab) {
     let known = world.wait_for("the volumes", || world.list("/api/v1/persistentvolumes"));
     for dir in dirs {
         if !known.iter().any(|volume| path_str(&dir).contains(&name_of(volume))) {
-            skiff_files::remove_tree(&dir).unwrap();
+            skiff_util::files::remove_tree(&dir).unwrap();
         }
     }
 }
@@ -170,7 +170,7 @@ impl Drop for SpareMaster {
 
 /// Starts a spare master from a backup, and returns the numbers in the restored Secrets.
 fn restore_and_read_secrets(world: &SoakLab, file: &Path) -> Entries {
-    let network = skiff_test_netns::Namespace::new();
+    let network = skiff_test_needs::netns::Namespace::new();
     let spare = SpareMaster(tempfile::tempdir().unwrap());
     let [data, pid] = ["data", "pid"].map(|name| spare.0.path().join(name));
     let pki = world.lab.path().join(&world.machines.members("master")[0]).join("pki");

@@ -137,8 +137,9 @@ pub(super) fn assert_nothing_has_panicked(world: &SoakLab) {
     assert!(logs.len() >= 6, "{logs:?}");
     for file in logs {
         let log = String::from_utf8_lossy(&std::fs::read(&file).unwrap()).into_owned();
-        let is_panic =
-            |line: &&str| line.contains("panicked") || line.contains(skiff_panics::LOG_MESSAGE);
+        let is_panic = |line: &&str| {
+            line.contains("panicked") || line.contains(skiff_util::panics::LOG_MESSAGE)
+        };
         assert_eq!(log.lines().find(is_panic), None, "{}", file.display());
     }
     for pod in

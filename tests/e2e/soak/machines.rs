@@ -84,7 +84,7 @@ impl Machines {
         drop(docker);
         lock_ignoring_poison(&self.disks).remove(name);
         for dir in [&self.docker_dir, &self.lab_dir] {
-            skiff_files::remove_tree(&dir.join(name)).unwrap();
+            skiff_util::files::remove_tree(&dir.join(name)).unwrap();
         }
     }
 
@@ -139,7 +139,7 @@ impl Drop for Machines {
         lock_ignoring_poison(&self.dockers).clear();
         lock_ignoring_poison(&self.disks).clear();
         // The lab could not remove its temporary directory while the disks were mounted in it.
-        if let Err(error) = skiff_files::remove_tree(self.lab_dir.parent().unwrap()) {
+        if let Err(error) = skiff_util::files::remove_tree(self.lab_dir.parent().unwrap()) {
             eprintln!("{} stays: {error}", self.lab_dir.display());
         }
     }

@@ -240,7 +240,7 @@ impl SoakLab {
     /// directory.
     fn save_logs_and_objects(&self) -> std::io::Result<PathBuf> {
         let directory = repository().join(format!("target/test-logs/soak/{}", self.journal.seed));
-        skiff_files::remove_tree(&directory)?;
+        skiff_util::files::remove_tree(&directory)?;
         std::fs::create_dir_all(&directory)?;
         std::fs::write(
             directory.join("steps"),

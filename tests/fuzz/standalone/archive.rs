@@ -17,7 +17,7 @@ use std::process::Command;
 use flate2::Compression;
 use flate2::read::GzEncoder;
 use rustix::fs::{FileType, Mode, OFlags, openat, readlinkat};
-use skiff_files::tree::{Entry, walk};
+use skiff_util::files::tree::{Entry, walk};
 
 const TAR_BLOCK_BYTES: usize = 512;
 /// The path of the volume inside its temporary directory.
@@ -120,7 +120,7 @@ impl ScratchDirectory {
 
 impl Drop for ScratchDirectory {
     fn drop(&mut self) {
-        skiff_files::remove_tree(&self.0).expect("removable");
+        skiff_util::files::remove_tree(&self.0).expect("removable");
     }
 }
 

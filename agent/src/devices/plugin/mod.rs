@@ -25,7 +25,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use parking_lot::Mutex;
 use skiff_api::pod::uid;
-use skiff_panics::Work;
+use skiff_util::panics::Work;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::warn;
@@ -203,7 +203,7 @@ impl DevicePlugins {
             let write = || {
                 let text = serde_json::to_vec(&*state_rx.borrow())?;
                 file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-                skiff_files::ensure(&file, &text, skiff_files::Access::Private)
+                skiff_util::files::ensure(&file, &text, skiff_util::files::Access::Private)
             };
             write().map_err(|error| {
                 AgentStepError::with_context(format!("cannot write {}", file.display()), error)

@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use futures::{FutureExt, StreamExt};
 use prost::Message;
 use skiff_api::validation::names::qualified_name;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;

@@ -87,7 +87,7 @@ impl Resource {
     pub(super) fn disconnect(&mut self) {
         self.healthy.clear();
         self.plugin = None;
-        self.expires = Some(skiff_clock::after(Instant::now(), DISCONNECT_GRACE_PERIOD));
+        self.expires = Some(skiff_util::clock::after(Instant::now(), DISCONNECT_GRACE_PERIOD));
     }
 }
 

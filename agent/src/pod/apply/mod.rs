@@ -31,7 +31,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use skiff_panics::{Work, subtask};
+use skiff_util::panics::{Work, subtask};
 
 use skiff_api::pod::uid;
 use tokio_util::task::TaskTracker;

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{container_named, uid};
-use skiff_files::Access;
+use skiff_util::files::Access;
 
 use super::super::context::Context;
 use super::super::restart_policy::restarts;
@@ -22,7 +22,7 @@ use crate::volume;
 pub(super) async fn write_stop_record(ctx: &Context, pod: &Pod, name: &str, id: &str, why: &str) {
     let Some(path) = record_path(ctx, pod, name) else { return };
     let text = format!("{id}\n{why}");
-    let write = move || skiff_files::replace(&path, text.as_bytes(), Access::Private);
+    let write = move || skiff_util::files::replace(&path, text.as_bytes(), Access::Private);
     // A failure is only logged, because a hanging container must restart even if the disk is full.
     if let Err(error) = volume::run_blocking(write).await {
         tracing::warn!(

@@ -22,7 +22,7 @@ use k8s_openapi::api::core::v1::{
     Container as ContainerSpec, ContainerState, ContainerStateTerminated, ContainerStatus, Pod,
 };
 use skiff_api::reasons;
-use skiff_clock::later;
+use skiff_util::clock::later;
 
 use super::admit::Refusal;
 use super::resize::{Pending, restart_key};

@@ -11,7 +11,7 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use skiff_api::pod::{is_ready, is_sidecar, is_static, spec};
-use skiff_clock::{elapsed, later, left, signed};
+use skiff_util::clock::{elapsed, later, left, signed};
 
 use super::super::model::{Disruption, Observed, Work, waits_until};
 use super::{Action, Outcome, Plan};

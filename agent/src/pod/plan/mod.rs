@@ -26,7 +26,7 @@ pub use end::{SETTLE, spec_grace};
 use end::{plan_for_deleted_pod, plan_for_finished_pod, stop_all};
 use skiff_api::pod::{ephemeral_as_container, is_sidecar, spec};
 use skiff_api::reasons;
-use skiff_clock::later;
+use skiff_util::clock::later;
 
 use super::model::{
     Attempt, DEADLINE_EXCEEDED, Disruption, EVICTED, Failure, Observed, PREEMPTED,

@@ -9,7 +9,7 @@ async fn tokens_and_deadlines_follow_the_wall_clock() {
     if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
         return;
     }
-    let move_hours = |hours| skiff_clock::move_clock(jiff::SignedDuration::from_hours(hours));
+    let move_hours = |hours| skiff_util::clock::move_clock(jiff::SignedDuration::from_hours(hours));
     let node = node_with_fake_runtime().await;
     let mut spec = one_container_spec();
     let sources = json!([{"serviceAccountToken": {"path": "token"}}]);

@@ -282,8 +282,12 @@ async fn a_restored_pod_gets_its_status_again() {
 #[tokio::test]
 async fn a_worker_adopts_its_containers_after_a_panic() {
     const PATH: &str = "/api/v1/namespaces/ns/pods/unlucky";
-    let plant =
-        |part| skiff_panics::plant(skiff_panics::Work::Pod, &format!("{part} of Pod ns/unlucky"));
+    let plant = |part| {
+        skiff_util::panics::plant(
+            skiff_util::panics::Work::Pod,
+            &format!("{part} of Pod ns/unlucky"),
+        )
+    };
     let mut node = node_with_fake_runtime().await;
     plant("job");
     node.apply_pod("unlucky", one_container_spec());

@@ -81,7 +81,7 @@ impl Network for FakeNetwork {
         _uid: &str,
         _sandbox_pid: i32,
         _ports: &[HostPort],
-    ) -> Result<skiff_ip::Ips, String> {
+    ) -> Result<skiff_util::ip::Ips, String> {
         let panics = self.panics.load(Ordering::Relaxed);
         if panics > 0 {
             self.panics.store(panics - 1, Ordering::Relaxed);

@@ -15,7 +15,7 @@
 
 use jiff::Timestamp;
 use skiff_api::pod::{spec, uid};
-use skiff_clock::{later, signed};
+use skiff_util::clock::{later, signed};
 use tracing::{debug, warn};
 
 use super::super::api;

@@ -74,7 +74,7 @@ use mirror::MirrorTracker;
 pub(super) use results::JobResult;
 use retry::Retry;
 use skiff_api::pod::{spec, uid};
-use skiff_clock::WallTimer;
+use skiff_util::clock::WallTimer;
 use volumes::VolumeState;
 
 /// The worker that manages one pod on this node.
@@ -319,7 +319,7 @@ impl Worker {
         if jump.is_negative() {
             self.on_clock_set_back(jump);
         }
-        skiff_clock::now()
+        skiff_util::clock::now()
     }
 
     /// Call this after the system clock was set back by `jump`. It moves the deadlines of the pod's

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
 use skiff_api::pod::{container_named, is_ready, spec};
-use skiff_clock::elapsed;
+use skiff_util::clock::elapsed;
 
 use super::Worker;
 use crate::events::About;
@@ -54,7 +54,7 @@ impl Worker {
             }
 
             let age = match attempt.started() {
-                Some(started_at) => elapsed(started_at, skiff_clock::now()),
+                Some(started_at) => elapsed(started_at, skiff_util::clock::now()),
                 None => Duration::ZERO,
             };
             unprobed.push(UnprobedContainer {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::uid;
-use skiff_panics::{Backoff, Work, guard, subtask};
+use skiff_util::panics::{Backoff, Work, guard, subtask};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;

@@ -58,7 +58,7 @@ pub(in crate::pod) enum JobResult {
 impl Worker {
     /// Passes the result of a finished job to the handler for that kind of job.
     pub(super) async fn on_job_result(&mut self, job_result: JobResult) {
-        let now = skiff_clock::now();
+        let now = skiff_util::clock::now();
         match job_result {
             JobResult::SetUp(result) => self.on_set_up_finished(result, now).await,
             JobResult::Volumes(result) => self.on_volumes_refreshed(result, now),

@@ -105,7 +105,7 @@ impl Worker {
     /// wait for its back-off.
     pub(super) fn spawn_volume_refresh(&mut self) {
         let is_refreshing = self.observed.busy.contains_key(REFRESH_JOB_KEY);
-        if is_refreshing || self.volumes.retry.is_waiting(skiff_clock::now()) {
+        if is_refreshing || self.volumes.retry.is_waiting(skiff_util::clock::now()) {
             return;
         }
         self.volumes.is_stale = false;

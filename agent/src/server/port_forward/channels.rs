@@ -19,7 +19,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt, future::join_all, sink, stream};
-use skiff_websocket::{Message, Socket};
+use skiff_http::websocket::{Message, Socket};
 use tokio::sync::mpsc;
 
 use super::TargetPod;

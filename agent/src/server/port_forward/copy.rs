@@ -6,7 +6,7 @@ use std::{future::pending, io, pin::pin, time::Duration};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures::future::{FutureExt, maybe_done};
-use skiff_websocket::{LINGER, linger};
+use skiff_http::websocket::{LINGER, linger};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::timeout,

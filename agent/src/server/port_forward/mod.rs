@@ -17,7 +17,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures::FutureExt;
-use skiff_panics::{Work, subtask};
+use skiff_util::panics::{Work, subtask};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::mpsc,

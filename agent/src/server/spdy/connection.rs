@@ -121,7 +121,7 @@ where
         Ok(())
     };
     tokio::try_join!(read_frames(&mut reader, accepted, frames_tx), write)?;
-    skiff_websocket::linger(reader).await;
+    skiff_http::websocket::linger(reader).await;
     Ok(())
 }
 
@@ -258,7 +258,7 @@ async fn read_frames<R: AsyncRead + Unpin>(
 
 #[cfg(test)]
 mod tests {
-    use skiff_websocket::LINGER;
+    use skiff_http::websocket::LINGER;
     use tokio::time::timeout;
 
     use super::*;

@@ -19,7 +19,7 @@ const CHUNK_BYTES: usize = 512 << 10;
 /// is empty.
 pub(crate) fn estimate_archive_size(root: &Path) -> io::Result<u64> {
     let mut bytes = 0;
-    let add = |entry: &skiff_files::tree::Entry<'_>| {
+    let add = |entry: &skiff_util::files::tree::Entry<'_>| {
         let data = (entry.stat.st_size as u64).min(entry.stat.st_blocks as u64 * BLOCK_BYTES);
         // A file with several hard links is stored only once, so each link counts for a share of
         // its size.
@@ -28,7 +28,7 @@ pub(crate) fn estimate_archive_size(root: &Path) -> io::Result<u64> {
             3 * BLOCK_BYTES + if entry.is_dir() { 0 } else { data.next_multiple_of(BLOCK_BYTES) };
         Ok(true)
     };
-    skiff_files::tree::walk(root, add, |_, _| Ok(())).map(|()| bytes)
+    skiff_util::files::tree::walk(root, add, |_, _| Ok(())).map(|()| bytes)
 }
 
 /// Writes a tar archive, and passes it to a callback in chunks.

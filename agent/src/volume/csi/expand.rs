@@ -264,7 +264,7 @@ fn mark_expansion_failed(status: &mut PersistentVolumeClaimStatus, code: Code, m
         type_: ERROR_CONDITION.to_owned(),
         status: "True".to_owned(),
         message: Some(message),
-        last_transition_time: Some(Time(skiff_clock::now())),
+        last_transition_time: Some(Time(skiff_util::clock::now())),
         ..Default::default()
     };
     skiff_api::conditions::set(status.conditions.get_or_insert_default(), condition);

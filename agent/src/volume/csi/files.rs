@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use skiff_files::Access;
+use skiff_util::files::Access;
 
 use crate::error::ignore_error_kind;
 use crate::layout::Layout;
@@ -90,7 +90,7 @@ impl DriverMountPoint {
             for dir in file.parent().into_iter().chain(dir.as_deref()) {
                 create_dir_without_stat(dir)?;
             }
-            skiff_files::ensure(&file, &text, Access::Public)
+            skiff_util::files::ensure(&file, &text, Access::Public)
         };
         run_blocking(write)
             .await

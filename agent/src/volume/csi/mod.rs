@@ -39,7 +39,7 @@ use serde::de::DeserializeOwned;
 use skiff_api::messages::DRIVER;
 use skiff_api::reasons;
 use skiff_client::{Api, Key, Reflector, chain};
-use skiff_panics::{Work, subtask};
+use skiff_util::panics::{Work, subtask};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -185,7 +185,7 @@ impl Csi {
             needs_fs_group: description.agent_applies_fs_group(&client, &spec),
             relabel: !description.read_only && !description.is_block,
             renew_at: republishes
-                .then(|| skiff_clock::later(skiff_clock::now(), REPUBLISH_INTERVAL)),
+                .then(|| skiff_util::clock::later(skiff_util::clock::now(), REPUBLISH_INTERVAL)),
         };
 
         // Before the containers start, let the driver mount the volume for the node (stage) and for

@@ -63,7 +63,9 @@ impl Csi {
     /// Keeps the CSI information in the Node and the CSINode up to date, until the agent stops.
     pub(crate) async fn run(self) {
         self.cancel
-            .run_until_cancelled(skiff_panics::keep_running("CSI", || self.run_reporting_loops()))
+            .run_until_cancelled(skiff_util::panics::keep_running("CSI", || {
+                self.run_reporting_loops()
+            }))
             .await;
     }
 

@@ -17,8 +17,8 @@ use std::process::{Command, Output};
 use nix::mount::{MntFlags, umount2};
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, fstatvfs};
 use rustix::io::Errno;
-use skiff_files::Access;
-use skiff_files::data_dir::remove_if_empty;
+use skiff_util::files::Access;
+use skiff_util::files::data_dir::remove_if_empty;
 
 use super::resource_busy_error;
 use crate::volume::mount_points::is_mount_point;
@@ -112,8 +112,8 @@ impl LoopFile {
 
     pub(super) fn remove(&self) -> io::Result<()> {
         self.unmount()?;
-        skiff_files::remove_tree(&self.growth_marker_path())?;
-        skiff_files::remove_tree(&self.file)
+        skiff_util::files::remove_tree(&self.growth_marker_path())?;
+        skiff_util::files::remove_tree(&self.file)
     }
 
     /// Extends the file to at least `bytes` bytes. Afterwards, [`Self::grow_file_system`] must be
@@ -122,7 +122,7 @@ impl LoopFile {
         if self.size()? >= Some(bytes) {
             return Ok(());
         }
-        skiff_files::ensure(&self.growth_marker_path(), b"", Access::Private)?;
+        skiff_util::files::ensure(&self.growth_marker_path(), b"", Access::Private)?;
         self.reserve_disk_space(bytes)
     }
 

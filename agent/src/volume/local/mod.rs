@@ -199,12 +199,12 @@ impl StoredVolume {
             self.discard_staged()?;
             self.ensure_unmounted()?;
             self.loop_file().remove()?;
-            skiff_files::remove_tree(&self.path_of_moved_away_marker())?;
+            skiff_util::files::remove_tree(&self.path_of_moved_away_marker())?;
             // Rename the directory first, so that the volume disappears in one step. On a full disk
             // the rename may fail, and then the directory is removed directly.
-            match skiff_files::rename(&self.path, &self.path_with_suffix(".new")) {
+            match skiff_util::files::rename(&self.path, &self.path_with_suffix(".new")) {
                 Ok(()) => self.discard_staged(),
-                Err(_) => skiff_files::remove_tree(&self.path),
+                Err(_) => skiff_util::files::remove_tree(&self.path),
             }
         })
     }
@@ -213,10 +213,10 @@ impl StoredVolume {
     pub(crate) fn remove_volume_moved_to(&self, node: &str) -> io::Result<()> {
         self.remove()?;
         self.ensure_volumes_dir()?;
-        skiff_files::replace(
+        skiff_util::files::replace(
             &self.path_of_moved_away_marker(),
             node.as_bytes(),
-            skiff_files::Access::Private,
+            skiff_util::files::Access::Private,
         )
     }
 
@@ -238,7 +238,7 @@ impl StoredVolume {
         if self.expected == ExpectedVolumeStorage::LoopFile {
             // A reboot leaves the empty mount point behind. Remove it, so that it is not mistaken
             // for the volume.
-            skiff_files::data_dir::remove_if_empty(&self.path)?;
+            skiff_util::files::data_dir::remove_if_empty(&self.path)?;
             missing = self.loop_file().file;
         }
         let name = self.name();
@@ -328,8 +328,8 @@ impl StoredVolume {
 
     fn discard_staged(&self) -> io::Result<()> {
         self.loop_file_for_new_content().remove()?;
-        skiff_files::remove_tree(&self.staging_dir())?;
-        skiff_files::remove_tree(&self.path_with_suffix(".new"))
+        skiff_util::files::remove_tree(&self.staging_dir())?;
+        skiff_util::files::remove_tree(&self.path_with_suffix(".new"))
     }
 
     /// Returns whether the volume is set up for a pod. The containers of such a pod may start at
@@ -401,7 +401,7 @@ impl StagedContent {
     /// is atomic and survives a crash. The caller must make sure that no pod uses the volume.
     pub(crate) fn commit(self) -> io::Result<()> {
         self.volume.with_volume_lock(|| self.replace_volume_content())?;
-        skiff_files::remove_tree(&self.volume.path_of_moved_away_marker())
+        skiff_util::files::remove_tree(&self.volume.path_of_moved_away_marker())
     }
 
     fn replace_volume_content(&self) -> io::Result<()> {
@@ -410,11 +410,11 @@ impl StagedContent {
         volume.loop_file_for_new_content().unmount()?;
         volume.ensure_unmounted()?;
         if self.is_limited {
-            skiff_files::rename(
+            skiff_util::files::rename(
                 &volume.loop_file_for_new_content().file,
                 &volume.loop_file().file,
             )?;
-            skiff_files::remove_tree(&volume.path)?;
+            skiff_util::files::remove_tree(&volume.path)?;
             return volume.loop_file().mount();
         }
         let target = volume.resolved_path();
@@ -424,7 +424,7 @@ impl StagedContent {
             }
             renamed => renamed?,
         }
-        skiff_files::sync_parent(&target)
+        skiff_util::files::sync_parent(&target)
     }
 }
 
@@ -496,7 +496,7 @@ fn volumes_with_extra_files(volumes_dir: &Path) -> impl Iterator<Item = StoredVo
     let entries = fs::read_dir(volumes_dir).into_iter().flatten().flatten();
     let names: BTreeSet<String> = entries
         .filter_map(|entry| entry.file_name().into_string().ok())
-        .filter(|file| skiff_files::data_dir::is_ours(&format!("volumes/{file}")))
+        .filter(|file| skiff_util::files::data_dir::is_ours(&format!("volumes/{file}")))
         .filter_map(|file| Some(file.split_once('.')?.0.to_owned()))
         .collect();
     names.into_iter().filter_map(move |name| StoredVolume::from_name(&name, volumes_dir).ok())

@@ -103,8 +103,12 @@ fn a_restart_mounts_again_and_never_shows_an_empty_volume() {
     assert_eq!(unmount_all(&node.volumes_dir()), [""; 0]);
     assert_eq!(entry_names(&node.volumes_dir()).len(), 1, "only the file stays");
 
-    skiff_files::replace(&node.volume.loop_file().file, b"damaged", skiff_files::Access::Private)
-        .unwrap();
+    skiff_util::files::replace(
+        &node.volume.loop_file().file,
+        b"damaged",
+        skiff_util::files::Access::Private,
+    )
+    .unwrap();
     fs::create_dir(&path).unwrap();
     assert!(node.volume.open_or_create(None).is_err() && !path.exists());
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::VolumeMount;
-use skiff_files::progress::size;
+use skiff_util::files::progress::size;
 
 use crate::layout::Layout;
 use crate::tree_size::TreeSize;

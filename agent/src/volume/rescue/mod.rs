@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{self as v1, Pod, PodSpec};
 use skiff_api::pod::{container_named, spec};
-use skiff_files::Access;
+use skiff_util::files::Access;
 
 use super::container::bind_dir_of;
 use super::declared::{is_persistent_storage, normalize_container_path, storage_mount_at};
@@ -195,7 +195,7 @@ pub(crate) fn is_read_only(pod: &Pod, mount: &v1::VolumeMount) -> bool {
 pub(crate) async fn save_mounts(pod: &Pod, pod_dir: &Path) -> io::Result<()> {
     let text = serde_json::json!(copy_mounts(pod)).to_string();
     let file = pod_dir.join(MOUNTS_FILE);
-    run_blocking(move || skiff_files::ensure(&file, text.as_bytes(), Access::Private)).await
+    run_blocking(move || skiff_util::files::ensure(&file, text.as_bytes(), Access::Private)).await
 }
 
 fn read_saved_mounts(pod_dir: &Path) -> Option<Pod> {

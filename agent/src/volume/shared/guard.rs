@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 use skiff_api::shared_volume::NFS_PORT;
 use skiff_hostnet::nft::expr::{dnat, header, ip, matches, meta, verdict};
 use skiff_hostnet::nft::{self, Hook, NftError, Table};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::state::State;
 

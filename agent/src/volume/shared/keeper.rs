@@ -214,7 +214,11 @@ impl SharedVolumeManager {
         let json = serde_json::to_vec(&next)?;
         let write = move || {
             ensure_dir(&dir, 0o700)?;
-            skiff_files::replace(&dir.join(STATE_FILE), &json, skiff_files::Access::Private)
+            skiff_util::files::replace(
+                &dir.join(STATE_FILE),
+                &json,
+                skiff_util::files::Access::Private,
+            )
         };
         run_blocking(write).await.context("cannot store the state of shared volumes")?;
         self.state = next;

@@ -46,8 +46,11 @@ pub(crate) async fn ensure_nas_directory(
                 "an earlier request has just finished and unmounted the NAS",
             ));
         }
-        let done =
-            if exists { create_world_writable_dir(&dir) } else { skiff_files::remove_tree(&dir) };
+        let done = if exists {
+            create_world_writable_dir(&dir)
+        } else {
+            skiff_util::files::remove_tree(&dir)
+        };
         done.and(unmount_and_remove_mount_point(point))
     };
     mounts::run_with_hang_timeout(&point, REQUEST_TIMEOUT, work).await.map_err(|error| {

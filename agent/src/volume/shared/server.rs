@@ -119,10 +119,10 @@ pub(super) async fn write_exports_file(exports: &BTreeMap<String, Export>) -> io
     let write = move || {
         let file = Path::new(EXPORTS_FILE);
         if text.is_empty() {
-            return skiff_files::remove_tree(file);
+            return skiff_util::files::remove_tree(file);
         }
         file.parent().map_or(Ok(()), |dir| ensure_dir(dir, 0o755))?;
-        skiff_files::ensure(file, text.as_bytes(), skiff_files::Access::Public)
+        skiff_util::files::ensure(file, text.as_bytes(), skiff_util::files::Access::Public)
     };
     let written = run_blocking(move || in_host_namespace(write)).await;
     written.map_err(|error| io::Error::other(format!("cannot write {EXPORTS_FILE}: {error}")))

@@ -198,7 +198,7 @@ impl VolumeTransfers {
             bail!(blocked(&volume).unwrap_or_default());
         }
         if let Some(local) = volume.spec.as_ref().and_then(|spec| spec.local.as_ref()) {
-            let is_here = skiff_files::is_same_place(Path::new(&local.path), stored.path());
+            let is_here = skiff_util::files::is_same_place(Path::new(&local.path), stored.path());
             ensure!(
                 is_here,
                 "the volume's path is {}, which is outside the node's data directory",

@@ -16,8 +16,8 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::ResourceExt;
 use parking_lot::Mutex;
 use rustix::fs::statvfs;
-use skiff_files::progress::size;
-use skiff_files::room::{self, Room};
+use skiff_util::files::progress::size;
+use skiff_util::files::room::{self, Room};
 
 use crate::config::thresholds::{Signal, Thresholds};
 use crate::runtime::Runtime;

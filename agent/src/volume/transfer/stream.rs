@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use skiff_api::volume_transfer::{Report, TRAILER_BYTES};
-use skiff_panics::Work;
+use skiff_util::panics::Work;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -33,7 +33,7 @@ pub(super) fn pack_into_stream(
 ) -> ArchiveStream {
     let (chunks_tx, chunks_rx) = mpsc::channel::<Bytes>(CHANNEL_CAPACITY);
     // This thread exits when the returned stream is dropped, because sending then fails.
-    skiff_panics::spawn_blocking(Work::Request, "the archive of a volume", move || {
+    skiff_util::panics::spawn_blocking(Work::Request, "the archive of a volume", move || {
         let mut sent = 0;
         let mut send = |chunk: Bytes| {
             sent += chunk.len() as u64;
@@ -69,7 +69,8 @@ pub(super) async fn read_in_blocking_thread<T: Send + 'static>(
 ) -> anyhow::Result<T> {
     let (chunks_tx, chunks_rx) = mpsc::channel(CHANNEL_CAPACITY);
     let work = move || work(&mut ChunkReader { chunks_rx, chunk: Bytes::new() });
-    let mut done = skiff_panics::spawn_blocking(Work::Request, "new content of a volume", work);
+    let mut done =
+        skiff_util::panics::spawn_blocking(Work::Request, "new content of a volume", work);
     let feed = async move {
         while let Some(chunk) = chunks.next().await {
             progress.fetch_add(chunk.as_ref().map_or(0, Bytes::len) as u64, Ordering::Relaxed);

@@ -129,7 +129,7 @@ fn value_from_json_number<'a>(number: &Number, decl: &Decl) -> Value<'a> {
 fn value_from_json_string<'a>(text: &'a str, decl: &Decl) -> Value<'a> {
     let converted = match decl.kind {
         DeclKind::Bytes => {
-            skiff_json::base64(text).map(|bytes| Value::Bytes(Shared::Owned(bytes.into())))
+            skiff_text::json::base64(text).map(|bytes| Value::Bytes(Shared::Owned(bytes.into())))
         }
         DeclKind::Duration => time::parse_duration(text).map(Value::Duration),
         DeclKind::Timestamp => time::parse_timestamp(text).map(Value::Timestamp),

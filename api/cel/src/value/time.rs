@@ -7,7 +7,7 @@ use jiff::tz::TimeZone;
 /// Parses a duration such as `1h2m3.5s`, `-1ms` or `0` into nanoseconds. Returns `None` if the
 /// duration is invalid or too long.
 pub(crate) fn parse_duration(text: &str) -> Option<i64> {
-    skiff_duration::go_nanos(text)?.try_into().ok()
+    skiff_text::duration::go_nanos(text)?.try_into().ok()
 }
 
 /// Formats a number of nanoseconds as a duration in seconds, such as `3723.004s`.

@@ -262,7 +262,7 @@ fn parse_integer(text: &str) -> Result<u32, ScheduleError> {
 /// Parses a duration in Go's syntax, such as `1h30m10s`, into whole seconds. Returns `None` if the
 /// duration is malformed or too long.
 pub fn duration_seconds(text: &str) -> Option<i64> {
-    let seconds = skiff_duration::go_nanos(text)? / skiff_duration::SECOND;
+    let seconds = skiff_text::duration::go_nanos(text)? / skiff_text::duration::SECOND;
     // Go limits a duration to 292 years. This function allows more, because a CronJob that is
     // already stored may have a longer `@every` interval.
     (seconds.abs() < 1_000_000_000_000_000).then_some(seconds as i64)

@@ -97,7 +97,7 @@ pub async fn create_token_for(
 /// The caller must store the returned Secret.
 pub fn generate_token(ca_pin: &str, purpose: Purpose) -> (JoinToken, Secret) {
     let token = random_token(ca_pin);
-    let expires = skiff_clock::later(skiff_clock::now(), DEFAULT_TTL);
+    let expires = skiff_util::clock::later(skiff_util::clock::now(), DEFAULT_TTL);
     let secret = build_token_secret(&token, purpose, Some(expires));
     (token, secret)
 }
@@ -112,7 +112,7 @@ pub async fn save_token(
 ) -> Result<(), kube::Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     // If the expiry time would be after the year 9999, the token never expires.
-    let expires = skiff_clock::now().checked_add(ttl).ok().filter(|_| !ttl.is_zero());
+    let expires = skiff_util::clock::now().checked_add(ttl).ok().filter(|_| !ttl.is_zero());
     let secret = build_token_secret(token, purpose, expires);
     match secrets.create(&PostParams::default(), &secret).await {
         Err(kube::Error::Api(status)) if status.is_already_exists() => {

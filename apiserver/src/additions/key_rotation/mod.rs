@@ -91,7 +91,7 @@ pub(crate) async fn handle_request(
 /// Returns the status of the encryption key. If a rotation is decided but unfinished, this function
 /// first waits for it to finish, but no longer than `timeout`.
 async fn wait_for_key_status(store: &Store, timeout: Duration) -> Result<KeyStatus, ApiError> {
-    let deadline = skiff_clock::after(Instant::now(), timeout);
+    let deadline = skiff_util::clock::after(Instant::now(), timeout);
     loop {
         let observed = ObservedKeyRotation::read_latest(store).await?;
         let Some(rotation @ Rotation { decided: Some(key), .. }) = &observed.rotation else {

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use skiff_observability::cluster::{Cluster, Key, Version};
 use skiff_observability::kind::Kind;
 use skiff_observability::reader::ObjectReader;
-use skiff_panics::{Work, spawn_blocking};
 use skiff_store::{Entry, Event, KeyRange, Revision, StoreError, Watch};
+use skiff_util::panics::{Work, spawn_blocking};
 
 use super::places::{self, TraceOrDashboardPermit};
 use crate::error::{ApiError, internal};
@@ -79,7 +79,7 @@ impl Drop for WatchedObjectCache {
         let size = std::mem::take(&mut self.cluster).size();
         self.registry.observed_objects.forget_unused();
         if size >= MIN_OBJECTS_FOR_TRIM {
-            skiff_malloc::trim();
+            skiff_util::malloc::trim();
         }
     }
 }

@@ -34,7 +34,7 @@ use futures::future::BoxFuture;
 use http::{HeaderValue, Response, StatusCode};
 use skiff_observability::kind::Kind;
 use skiff_observability::{page, state_metrics};
-use skiff_panics::{Work, guard, spawn_blocking};
+use skiff_util::panics::{Work, guard, spawn_blocking};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::additions::scheduling::SchedulingExplainer;
@@ -231,7 +231,7 @@ async fn serve_state_metrics(state: &TraceAndDashboardService) -> Result<Respons
         page.finish()
     };
     let text = spawn_blocking(Work::Request, "state metrics", render).await.map_err(internal)?;
-    Ok(response_with_headers(text.into(), &[("content-type", skiff_metrics::CONTENT_TYPE)]))
+    Ok(response_with_headers(text.into(), &[("content-type", skiff_util::metrics::CONTENT_TYPE)]))
 }
 
 fn response_with_headers(body: Body, headers: &[(&'static str, &'static str)]) -> Response<Body> {

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use skiff_observability::facts::PodFacts;
 use skiff_observability::trace::PodObservations;
 use skiff_observability::traffic::{Report, Revisions};
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

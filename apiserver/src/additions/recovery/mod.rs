@@ -147,7 +147,7 @@ impl RecoveryKey {
                 .write_all(self.to_file_content().as_bytes())
                 .and_then(|()| new_file.sync_all());
             written.inspect_err(|_| drop(std::fs::remove_file(file)))?;
-            skiff_files::sync_parent(file)
+            skiff_util::files::sync_parent(file)
         };
         create().map_err(|error| RecoveryError::Write(file.into(), error))
     }
@@ -158,7 +158,7 @@ impl RecoveryKey {
         let read = File::open(file)
             .and_then(|opened_file| opened_file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut bytes));
         read.map_err(|error| RecoveryError::Read(file.into(), error))?;
-        let text = skiff_yaml::decode(&bytes).unwrap_or_default();
+        let text = skiff_text::yaml::decode(&bytes).unwrap_or_default();
         let lines = text.lines().filter_map(|line| line.split('#').next());
         let key = decode_base64_key(&String::from_iter(lines.flat_map(str::split_whitespace)));
         key.map(Self).ok_or_else(|| RecoveryError::NotAKey(file.into()))
@@ -188,7 +188,11 @@ impl RecoveryKey {
         let file = data_dir.join(name);
         let content = format!("{comment}{}", self.to_file_content());
         let save = || {
-            skiff_files::replace(&file, content.as_bytes(), skiff_files::Access::Private)?;
+            skiff_util::files::replace(
+                &file,
+                content.as_bytes(),
+                skiff_util::files::Access::Private,
+            )?;
             // Give the file the same owner as the `pki` directory. The reason is that root may save
             // the key, while the master runs as another user.
             let owner = crate::pki::dir(data_dir).metadata().ok().map(|metadata| metadata.uid());

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use skiff_files::Access;
 use skiff_store::{Draft, Snapshot, Write};
+use skiff_util::files::Access;
 use tracing::warn;
 
 const FILE: &str = "recovery.retired";
@@ -34,7 +34,7 @@ pub fn add(data_dir: &Path, ids: &Ids) -> io::Result<()> {
         return Ok(());
     }
     // The file is public, because root may write it while the master runs as another user.
-    skiff_files::replace(&data_dir.join(FILE), &encode(&(&known | ids)), Access::Public)
+    skiff_util::files::replace(&data_dir.join(FILE), &encode(&(&known | ids)), Access::Public)
 }
 
 /// Returns the write that adds `ids` to the list in the backup's data `saved`.

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
 use serde::{Deserialize, Serialize};
-use skiff_files::room::Thresholds;
+use skiff_util::files::room::Thresholds;
 
 use crate::additions::master_reports::SavedVolume;
 

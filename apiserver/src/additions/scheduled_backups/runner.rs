@@ -11,10 +11,10 @@ use jiff::tz::TimeZone;
 use k8s_openapi::api::core::v1::ObjectReference;
 use skiff_api::validation::cron::{Schedule, Times};
 use skiff_client::{Recorder, Severity, chain};
-use skiff_clock::WallTimer;
-use skiff_files::backups::{LISTS_DIR, SpareList};
-use skiff_files::room::Thresholds;
 use skiff_store::Store;
+use skiff_util::clock::WallTimer;
+use skiff_util::files::backups::{LISTS_DIR, SpareList};
+use skiff_util::files::room::Thresholds;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
@@ -92,7 +92,7 @@ impl BackupRunner<'_> {
         let mut retry_pause = None;
         loop {
             let timer = WallTimer::start();
-            let now = skiff_clock::now();
+            let now = skiff_util::clock::now();
             let due = plan_start(&self.schedule, self.first_after, last_attempt, retry_pause, now);
             if due > now {
                 timer.wait_until(due).await;
@@ -128,7 +128,7 @@ impl BackupRunner<'_> {
     fn period(&self, now: Timestamp) -> Duration {
         let first = next(&self.schedule, now).unwrap_or(now);
         let second = next(&self.schedule, first).unwrap_or(first);
-        skiff_clock::elapsed(first, second)
+        skiff_util::clock::elapsed(first, second)
     }
 
     /// Derives the report from the files of the series, and tells the nodes of this machine which
@@ -198,7 +198,7 @@ impl BackupRunner<'_> {
             freshness = freshness.after(*newest_time);
         }
         let patience = (self.period(now) / 2).max(MIN_HANG_TIME);
-        let deadline = skiff_clock::after(Instant::now(), patience);
+        let deadline = skiff_util::clock::after(Instant::now(), patience);
         let Master { name, client, offers, .. } = &self.master;
         let copying = loop {
             let (peer, offer) = match wait_for_turn(offers, client, name, freshness, deadline).await
@@ -215,9 +215,9 @@ impl BackupRunner<'_> {
             }
         };
 
-        let began = skiff_clock::now();
+        let began = skiff_util::clock::now();
         let saved = self.save_volumes(nodes, series, began, None).await;
-        let finished = skiff_clock::now();
+        let finished = skiff_util::clock::now();
         let failure = match saved {
             Ok(saved) => {
                 let failure = self.report_unsaved_claims(&saved);
@@ -237,13 +237,13 @@ impl BackupRunner<'_> {
         offer: Offer,
     ) -> io::Result<Attempt> {
         // The other master's clock may be a little ahead.
-        let time = offer.began.min(skiff_clock::now());
+        let time = offer.began.min(skiff_util::clock::now());
         let copied_at = offer.finished;
         let saved = self.save_volumes(nodes, series, time, Some(offer.into_source(peer))).await?;
         let counts_from = match self.schedule {
             // Count the period from the copy, so that all masters are due at the same time.
-            Schedule::Every(_) => copied_at.min(skiff_clock::now()),
-            Schedule::Calendar(_) => skiff_clock::now(),
+            Schedule::Every(_) => copied_at.min(skiff_util::clock::now()),
+            Schedule::Calendar(_) => skiff_util::clock::now(),
         };
         Ok(Attempt { time, counts_from, failure: self.report_unsaved_claims(&saved) })
     }
@@ -316,7 +316,7 @@ impl BackupRunner<'_> {
 }
 
 async fn list_newest_first(series: &BackupSeries) -> Vec<(Timestamp, PathBuf)> {
-    let now = skiff_clock::now();
+    let now = skiff_util::clock::now();
     let files = series.run_blocking(move |series| Ok(series.list_files(now))).await;
     files.unwrap_or_default().into_iter().rev().collect()
 }
@@ -333,7 +333,7 @@ fn plan_start(
     // If the last attempt is in the future, the clock has been set back. The backup is then made at
     // once.
     let Some(last) = last_attempt.or(first_after).filter(|last| *last <= now) else { return now };
-    let retry = retry_pause.map(|pause| skiff_clock::later(last, pause));
+    let retry = retry_pause.map(|pause| skiff_util::clock::later(last, pause));
     next(schedule, last).into_iter().chain(retry).min().unwrap_or(Timestamp::MAX)
 }
 

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use skiff_files::backups::{bytes_on_disk, is_read_by_restore};
-use skiff_files::output::{Output, readable};
-use skiff_files::room::Thresholds;
 use skiff_store::Backup;
+use skiff_util::files::backups::{bytes_on_disk, is_read_by_restore};
+use skiff_util::files::output::{Output, readable};
+use skiff_util::files::room::Thresholds;
 use tracing::warn;
 
 use crate::additions::master_reports::Backups;
@@ -75,7 +75,7 @@ impl BackupSeries {
     /// Derives the state of the backups from the files in the directory. Also returns the time of
     /// the newest file, even if that backup is incomplete.
     pub(super) fn report_from_files(&self) -> io::Result<(Backups, Option<Timestamp>)> {
-        let now = skiff_clock::now();
+        let now = skiff_util::clock::now();
         let mut files = self.list_files(now);
         files.retain(|(time, _)| *time <= now);
         let complete = files.iter().rfind(|(time, path)| *path == self.path_for_time(*time));

@@ -15,7 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::api::PostParams;
 use skiff_api::validation::cron::{Schedule, Times};
 use skiff_client::{Api, Delays, chain};
-use skiff_clock::{earlier, later};
+use skiff_util::clock::{earlier, later};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
@@ -138,7 +138,7 @@ fn newest_fresh_offer(
     others: &[(kube::Client, Status)],
     freshness: Freshness,
 ) -> Option<(kube::Client, Offer)> {
-    let now = skiff_clock::now();
+    let now = skiff_util::clock::now();
     let offers =
         others.iter().filter_map(|(client, status)| Some((client, status.offer.as_ref()?)));
     let fresh = offers.filter(|(_, offer)| freshness.accepts(offer, now));
@@ -160,7 +160,7 @@ async fn take_lease(leases: &Api<Lease>, observed: Option<Lease>, name: &str) ->
     lease.metadata.name = Some(LEASE.to_owned());
     lease.spec = Some(LeaseSpec {
         holder_identity: Some(name.to_owned()),
-        acquire_time: Some(MicroTime(skiff_clock::now())),
+        acquire_time: Some(MicroTime(skiff_util::clock::now())),
         ..LeaseSpec::default()
     });
     let params = PostParams::default();

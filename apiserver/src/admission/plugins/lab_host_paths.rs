@@ -10,7 +10,7 @@ use std::path::Path;
 use serde_json::Value;
 use skiff_api::pod_security::template;
 use skiff_api::untyped::items;
-use skiff_files::lab_paths::{LabPaths, Place};
+use skiff_util::files::lab_paths::{LabPaths, Place};
 
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;

@@ -71,7 +71,7 @@ fn update_breaks_ca_bundle(new: &Value, old: &Value) -> bool {
 }
 
 fn decode_base64_or_empty(value: &Value) -> Vec<u8> {
-    skiff_json::base64(text(value)).unwrap_or_default()
+    skiff_text::json::base64(text(value)).unwrap_or_default()
 }
 
 #[cfg(test)]

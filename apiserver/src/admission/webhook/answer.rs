@@ -55,7 +55,7 @@ impl WebhookResponse {
     ) -> Result<Self, InvalidWebhookResponse> {
         let review: Review = serde_json::from_value(body)?;
         let response = review.response.ok_or_else(|| Rule("webhook response was absent".into()))?;
-        let patch = skiff_json::bytes(&response.patch)
+        let patch = skiff_text::json::bytes(&response.patch)
             .ok_or_else(|| Rule("response.patch is neither base64 nor a list of bytes".into()))?;
         let patch = Some(patch).filter(|patch| !patch.is_empty());
         let allowed = response.allowed.unwrap_or(false);
@@ -120,7 +120,7 @@ fn check_patch_fields(
 
 fn parse_json_patch(bytes: &[u8]) -> Result<Value, InvalidWebhookResponse> {
     let patch =
-        skiff_json::read(bytes).map_err(|error| Rule(format!("response.patch: {error}")))?;
+        skiff_text::json::read(bytes).map_err(|error| Rule(format!("response.patch: {error}")))?;
     match patch {
         Value::Array(_) => Ok(patch),
         Value::Null => Ok(json!([])),

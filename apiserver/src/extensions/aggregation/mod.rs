@@ -92,9 +92,10 @@ impl Aggregation {
     }
 
     /// Returns the metric that shows which aggregated API servers are unavailable.
-    pub(crate) fn unavailable_servers_metric(&self) -> skiff_metrics::Family {
+    pub(crate) fn unavailable_servers_metric(&self) -> skiff_util::metrics::Family {
         let help = "1 if the server of an APIService is unavailable.";
-        let mut family = skiff_metrics::Family::gauge("aggregator_unavailable_apiservice", help);
+        let mut family =
+            skiff_util::metrics::Family::gauge("aggregator_unavailable_apiservice", help);
         for AggregatedApi { group, version, available, .. } in self.registered_apis() {
             family.add(&[("name", &format!("{version}.{group}"))], u8::from(!available));
         }

@@ -19,8 +19,8 @@ use serde_json::Value;
 use skiff_api::catalogue::{self, Catalogue, Resource, version};
 use skiff_api::custom::conditions::{Taken, plan_status};
 use skiff_api::custom::{Definition, Entries};
-use skiff_panics::{Work, catch};
 use skiff_store::{Key, KeyRange, Revision, Snapshot, Store, StoreError};
+use skiff_util::panics::{Work, catch};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -235,7 +235,7 @@ impl HttpsClient {
                 .await
                 .map_err(|error| fail(error.to_string()))?;
             match status.is_success() {
-                true => skiff_json::read(&body)
+                true => skiff_text::json::read(&body)
                     .map_err(|error| fail(format!("the response is not valid JSON: {error}"))),
                 false => Err(fail(describe_error_response(status, &body))),
             }
@@ -305,7 +305,7 @@ pub(crate) async fn read_limited_body(body: Incoming) -> Result<Bytes, BodyError
 /// Describes an error response. The text is the message of a `Status` object, or else the beginning
 /// of the body.
 fn describe_error_response(status: StatusCode, body: &[u8]) -> String {
-    let object: Option<Value> = skiff_json::read(body).ok();
+    let object: Option<Value> = skiff_text::json::read(body).ok();
     let message = object.as_ref().and_then(|object| object["message"].as_str());
     if let Some(message) = message {
         return message.to_owned();

@@ -26,7 +26,7 @@ impl TrustedAuthorities {
     /// Parses a base64-encoded `caBundle`. If the bundle is missing or empty, the system's
     /// certificate authorities are trusted.
     pub(crate) fn from_ca_bundle(bundle: &serde_json::Value) -> Self {
-        match skiff_json::bytes(bundle) {
+        match skiff_text::json::bytes(bundle) {
             Some(pem) if !pem.is_empty() => Self::Bundle(pem),
             _ => Self::System,
         }

@@ -80,7 +80,8 @@ impl AuditLog {
         let read_error = |source| AuditError::Read { path: policy.to_owned(), source };
         let bytes = std::fs::read(policy).map_err(read_error)?;
         let policy_error = |why| AuditError::Policy { path: policy.to_owned(), why };
-        let text = skiff_yaml::decode(&bytes).map_err(|error| policy_error(error.to_string()))?;
+        let text =
+            skiff_text::yaml::decode(&bytes).map_err(|error| policy_error(error.to_string()))?;
         let parsed = Policy::parse(&text).map_err(policy_error)?;
         let sink: Box<dyn std::io::Write + Send> = if log == Path::new("-") {
             Box::new(std::io::stdout())
@@ -243,7 +244,7 @@ impl AuditContext {
             response = self.record_response_body(response).await;
             self.event.response = None;
         }
-        let has_panicked = response.extensions().get::<skiff_panics::Panicked>().is_some();
+        let has_panicked = response.extensions().get::<skiff_util::panics::Panicked>().is_some();
         self.write_event_if_enabled(if has_panicked {
             Stage::Panic
         } else {

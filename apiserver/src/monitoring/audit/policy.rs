@@ -122,7 +122,8 @@ pub struct Decision {
 impl Policy {
     /// Reads and validates a policy.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let policy = skiff_yaml::read_settings(text).and_then(|file| Self::deserialize(&file));
+        let policy =
+            skiff_text::yaml::read_settings(text).and_then(|file| Self::deserialize(&file));
         let policy = policy.map_err(|err| err.to_string())?;
         if policy.api_version != "audit.k8s.io/v1" || policy.kind != "Policy" {
             return Err(format!(

@@ -72,7 +72,7 @@ impl Revocation {
     pub fn from_secret(secret: &Secret) -> Option<Self> {
         let data = secret.data.as_ref().filter(|_| secret.type_.as_deref() == Some(SECRET_TYPE))?;
         let revocation: Self = serde_json::from_slice(&data.get(DATA_KEY)?.0).ok()?;
-        let latest_plausible = skiff_clock::later(skiff_clock::now(), MAX_TIME_AHEAD);
+        let latest_plausible = skiff_util::clock::later(skiff_util::clock::now(), MAX_TIME_AHEAD);
         (revocation.time < latest_plausible).then_some(revocation)
     }
 }

@@ -25,7 +25,7 @@ pub(super) fn issue_certificate(
     issued: Timestamp,
 ) -> Result<String, PkiError> {
     let unnamed = Leaf { usage: leaf.usage, validity: leaf.validity, ..Leaf::client("", &[]) };
-    let mut params = ca::leaf_certificate_params(&unnamed, skiff_clock::now())?;
+    let mut params = ca::leaf_certificate_params(&unnamed, skiff_util::clock::now())?;
     params.serial_number = Some(dated_serial_number(issued));
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = Vec::from_iter(usages.iter().filter_map(|usage| match usage.as_str() {

@@ -216,7 +216,7 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
             SigningStep::Sign(leaf) => {
                 let Ok(parsed) = parsed else { return Ok(()) };
                 let usages = request.spec.usages.as_deref().unwrap_or_default();
-                let now = self.pki.revocations().next_time(skiff_clock::now());
+                let now = self.pki.revocations().next_time(skiff_util::clock::now());
                 let issued = time_of_issue(request, now);
                 match issue::issue_certificate(self.pki.ca(), &parsed, &leaf, usages, issued) {
                     Ok(pem) => {

@@ -170,7 +170,10 @@ impl RestrictedWatch {
             unsent: String::new(),
             changes: store
                 .watch_ranges(named::ranges_to_watch(view.resource.plural), newest.revision())?,
-            deadline: Some(skiff_clock::after(Instant::now(), timeout.min(MAX_WATCH_DURATION))),
+            deadline: Some(skiff_util::clock::after(
+                Instant::now(),
+                timeout.min(MAX_WATCH_DURATION),
+            )),
             bookmarks: options.bookmarks,
             user: user.clone(),
             view,

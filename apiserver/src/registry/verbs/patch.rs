@@ -79,8 +79,11 @@ impl PatchRequest {
         body_type: BodyType,
         bytes: &[u8],
     ) -> Result<Self, ApiError> {
-        let reader =
-            if body_type.is_custom_resource() { skiff_json::read } else { skiff_json::read_raw };
+        let reader = if body_type.is_custom_resource() {
+            skiff_text::json::read
+        } else {
+            skiff_text::json::read_raw
+        };
         let patch = Patch::parse(&call.headers, bytes, reader)?;
         let problems = match call.options.field_validation.0 {
             FieldValidation::Ignore => Vec::new(),
@@ -260,7 +263,7 @@ mod tests {
         let parse = |media: &str, body: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(http::header::CONTENT_TYPE, media.parse().unwrap());
-            Patch::parse(&headers, body.as_bytes(), skiff_json::read)
+            Patch::parse(&headers, body.as_bytes(), skiff_text::json::read)
                 .map(|_| ())
                 .map_err(|err| err.code.as_u16())
         };

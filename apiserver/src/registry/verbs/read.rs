@@ -85,7 +85,7 @@ impl ObjectRegistry {
     pub(crate) async fn list(&self, call: &ResourceCall) -> Result<Response<Body>, ApiError> {
         let ListPage { entries, meta } = self.read_list_page(call).await?;
         let items: Vec<Bytes> = entries.iter().map(|entry| entry.value.clone()).collect();
-        skiff_malloc::record_work(items.iter().map(Bytes::len).sum());
+        skiff_util::malloc::record_work(items.iter().map(Bytes::len).sum());
         let items = call.converter.convert_list_to_request_version(items).await?;
         ResponseFormat::from_call(call).list_response(items, &meta)
     }

@@ -351,7 +351,7 @@ impl WatchStream {
                     return Ok(Some(chunk));
                 }
                 WakeReason::BookmarkDue => {
-                    let next_due = skiff_clock::after(Instant::now(), BOOKMARK_PERIOD);
+                    let next_due = skiff_util::clock::after(Instant::now(), BOOKMARK_PERIOD);
                     self.bookmarks.timer.as_mut().reset(next_due);
                     if let Some(bookmark) = self.encode_bookmark_if_useful() {
                         return Ok(Some(bookmark));

@@ -357,7 +357,7 @@ fn decode_int_or_string(bytes: &[u8]) -> Result<Value, DecodeError> {
 fn decode_embedded_json(bytes: &[u8]) -> Result<Value, DecodeError> {
     match first_field(bytes, 1)? {
         None => Ok(Value::Null),
-        Some(raw) => skiff_json::read(raw.expect_bytes()?)
+        Some(raw) => skiff_text::json::read(raw.expect_bytes()?)
             .map_err(|_| Malformed("an embedded object is not JSON")),
     }
 }
@@ -365,7 +365,7 @@ fn decode_embedded_json(bytes: &[u8]) -> Result<Value, DecodeError> {
 /// Converts bytes to a string, and replaces invalid UTF-8. Go's strings may contain any bytes, for
 /// example if a text was truncated in the middle of a character.
 fn lossy_string(bytes: &[u8]) -> String {
-    skiff_json::lossy(bytes).into_owned()
+    skiff_text::json::lossy(bytes).into_owned()
 }
 
 #[cfg(test)]

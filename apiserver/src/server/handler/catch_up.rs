@@ -74,7 +74,9 @@ impl ServerState {
             let knows_enough = !certificate.is_revocable() || store.snapshot_latest().await.is_ok();
             self.authenticator.pki.add_revocations(&revocations::read_from_store(store));
             // A client whose certificate is refused would be authenticated by its token instead.
-            if knows_enough && !self.authenticator.refuses_certificate(peer, skiff_clock::now()) {
+            if knows_enough
+                && !self.authenticator.refuses_certificate(peer, skiff_util::clock::now())
+            {
                 return Ok(());
             }
         }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::Response;
 use http::request::Parts;
-use skiff_panics::{Work, spawn_blocking};
+use skiff_util::panics::{Work, spawn_blocking};
 use tokio::sync::OwnedSemaphorePermit;
 use tracing::Instrument as _;
 

@@ -36,7 +36,7 @@ use std::time::Instant;
 use axum::body::Body;
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use skiff_panics::{Panicked, Work, guard};
+use skiff_util::panics::{Panicked, Work, guard};
 use tokio::sync::Semaphore;
 use tracing::Instrument as _;
 

@@ -18,7 +18,7 @@ use http::{HeaderMap, Response, StatusCode, header};
 use http_body::{Body as _, Frame, SizeHint};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use skiff_clock::WallTimer;
+use skiff_util::clock::WallTimer;
 
 use super::{ServerState, is_long_running};
 use crate::authn::Peer;

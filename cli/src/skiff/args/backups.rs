@@ -6,7 +6,7 @@ use anyhow::{anyhow, bail, ensure};
 use clap::{Args, value_parser};
 use skiff_api::validation::cron::Schedule;
 use skiff_apiserver::scheduled_backups::{Settings, next};
-use skiff_files::data_dir::BACKUPS_DIR;
+use skiff_util::files::data_dir::BACKUPS_DIR;
 
 /// The environment variable of the flag `--backups`.
 pub(crate) const SWITCH_VARIABLE: &str = "SKIFF_BACKUPS";
@@ -99,7 +99,7 @@ fn parse_schedule(text: &str) -> anyhow::Result<Schedule> {
         !means_never,
         "the period must be positive; to turn scheduled backups off, use --backups=false"
     );
-    match next(&schedule, skiff_clock::now()) {
+    match next(&schedule, skiff_util::clock::now()) {
         _ if text.contains("TZ=") => bail!(
             "a backup schedule cannot set a time zone, because it always uses this machine's \
              time zone"

@@ -22,8 +22,8 @@ use std::rc::Rc;
 use anyhow::{Context, anyhow};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory};
-use skiff_yaml::mistakes::{self, Written};
-use skiff_yaml::{Content, Node, Scalar};
+use skiff_text::yaml::mistakes::{self, Written};
+use skiff_text::yaml::{Content, Node, Scalar};
 
 use super::Cli;
 
@@ -90,11 +90,11 @@ pub(crate) fn read_flag_value(path: &Path, flag: &str) -> anyhow::Result<Option<
 }
 
 fn read_config_text(path: &Path) -> anyhow::Result<String> {
-    Ok(skiff_yaml::decode(&std::fs::read(path)?)?)
+    Ok(skiff_text::yaml::decode(&std::fs::read(path)?)?)
 }
 
 fn parse_entries(text: &str) -> anyhow::Result<Vec<(String, Rc<Node>)>> {
-    let error = match skiff_yaml::read_settings(text).map(|file| file.content) {
+    let error = match skiff_text::yaml::read_settings(text).map(|file| file.content) {
         Ok(Content::Object(entries)) => return Ok(entries),
         Ok(Content::Scalar(Scalar::Null, _)) => return Ok(Vec::new()),
         Ok(_) => anyhow!("expected a mapping such as `api-port: 7443`"),

@@ -10,7 +10,7 @@ use clap::{Arg, ArgMatches, Args as _, Command, CommandFactory as _, value_parse
 use skiff_apiserver::config::Limits;
 use skiff_apiserver::recovery;
 use skiff_controllers::Without;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::{Cli, ClusterArgs, CommonArgs, ServerArgs, parse_duration};
 use super::{api_only, limits, without};
@@ -76,7 +76,8 @@ fn recovery_settings(skiff: &ArgMatches) -> recovery::Settings {
     recovery::Settings {
         command: name.to_owned(),
         variables: flags.flat_map(variable).collect(),
-        audit_policy: policy.and_then(|file| skiff_yaml::decode(&std::fs::read(file).ok()?).ok()),
+        audit_policy: policy
+            .and_then(|file| skiff_text::yaml::decode(&std::fs::read(file).ok()?).ok()),
         ..Default::default()
     }
 }

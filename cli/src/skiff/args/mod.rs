@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use anyhow::{Context, anyhow, bail};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use ipnet::IpNet;
-use skiff_ip::{Cidrs, Ips};
+use skiff_util::ip::{Cidrs, Ips};
 
 use backups::ScheduledBackupArgs;
 use etcd_url::EtcdUrl;
@@ -39,7 +39,7 @@ pub(super) const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 #[command(name = "skiff", version, args_override_self = true)]
 #[command(subcommands = [super::commands::key::KeyArgs::command(), super::commands::kubeconfig::KubeconfigArgs::command()])]
 #[command(subcommands = [super::commands::mesh::MeshArgs::command(), super::commands::user::UserArgs::command()])]
-#[command(subcommands = [skiff_learn::LearnArgs::command(), super::node::cluster_identity::MoveArgs::command()])]
+#[command(subcommands = [skiff_lab::learn::LearnArgs::command(), super::node::cluster_identity::MoveArgs::command()])]
 #[command(subcommands = [clap::Command::new("version").about("Print the version")])]
 pub struct Cli {
     /// The subcommand that the user has chosen.
@@ -722,7 +722,7 @@ fn parse_peer(text: &str) -> anyhow::Result<(u64, String)> {
 /// Parses a duration such as `90s`, `1h30m` or `7d`. Only whole seconds are accepted, because a
 /// token whose `--ttl` is rounded to 0 would never expire.
 pub(super) fn parse_duration(text: &str) -> anyhow::Result<std::time::Duration> {
-    skiff_duration::parse(text).filter(|time| time.subsec_nanos() == 0).ok_or_else(|| {
+    skiff_text::duration::parse(text).filter(|time| time.subsec_nanos() == 0).ok_or_else(|| {
         anyhow!("{text:?} is not a duration such as 30m, 24h or 7d, in whole seconds")
     })
 }

@@ -7,10 +7,10 @@ use anyhow::{Context, bail};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::ListParams;
 use kube::{Client, ResourceExt};
-use skiff_backup::{Backup, Messages, Written};
 use skiff_client::Api;
-use skiff_files::output::is_stdout;
+use skiff_lifecycle::backup::{Backup, Messages, Written};
 use skiff_store::Contents;
+use skiff_util::files::output::is_stdout;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::member::RESPONSE_TIMEOUT;
@@ -26,7 +26,7 @@ pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<()> {
         messages.say = |line| eprintln!("skiff: {line}");
     }
     let written = async {
-        let thresholds = skiff_backup::thresholds(&client, dir).await;
+        let thresholds = skiff_lifecycle::backup::thresholds(&client, dir).await;
         let mut backup = Backup::open(client.clone(), &args.file, messages)?;
         if args.volumes {
             backup = backup.with_volumes(args.skip_volume.clone())?;
@@ -37,7 +37,7 @@ pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<()> {
     let written = written.await.with_context(|| format!("{file} was not written"))?;
     if let Some(path) = &written.file
         && let Some(master_dir) = access::find_master_dir(dir)
-        && let Err(error) = skiff_backup::copies::record_manual_backup(&master_dir, path)
+        && let Err(error) = skiff_lifecycle::backup::copies::record_manual_backup(&master_dir, path)
     {
         (messages.warn)(&format!(
             "`skiff check` will not find this backup, because its path cannot be recorded in {}: \

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
-use skiff_advice::{LAB_DIR, quote};
 use skiff_agent::NetworkUser;
 use skiff_api::untyped::items;
 use skiff_apiserver::pki::kubeconfig;
 use skiff_apiserver::recovery;
-use skiff_files::data_dir::{self, LOCK_FILE};
 use skiff_lifecycle::repair::{self, Master};
+use skiff_util::advice::{LAB_DIR, quote};
+use skiff_util::files::data_dir::{self, LOCK_FILE};
 
 use super::install::InstalledService;
 use crate::advice;
@@ -160,7 +160,7 @@ pub(super) async fn leave_group_and_disable_services(data_dir: &Path) -> anyhow:
     let is_running = preflight::find_lock_holder(data_dir).is_some();
     let leave = async |is_running| repair::leave(Master { data_dir, is_running }).await;
     let has_moved = super::install::master_dir().is_some_and(|installed_dir| {
-        !skiff_files::is_same_place(&installed_dir, data_dir)
+        !skiff_util::files::is_same_place(&installed_dir, data_dir)
             && skiff_lifecycle::disk::is_same_member(&installed_dir, data_dir)
     });
     // A master should leave its Raft group while it is still running, so that the other masters
@@ -264,7 +264,7 @@ async fn stop_running_skiff(data_dir: &Path) -> anyhow::Result<()> {
         )
     };
     kill(pid, Signal::SIGTERM).with_context(|| format!("cannot stop the skiff process {pid}"))?;
-    let deadline = skiff_clock::after(Instant::now(), STOP_TIMEOUT);
+    let deadline = skiff_util::clock::after(Instant::now(), STOP_TIMEOUT);
     while preflight::find_lock_holder(data_dir) == Some(holder) {
         if Instant::now() > deadline {
             bail!("the skiff process {pid} does not stop; kill it and run `skiff down` again");
@@ -331,8 +331,9 @@ pub(crate) fn keep_kubeconfig_of_other_clusters(dir: &Path) -> anyhow::Result<()
     if has_only_ours || path.is_symlink() {
         return Ok(());
     }
-    let new_path = dir.join(format!("kept-{}.kubeconfig", skiff_clock::now().as_millisecond()));
-    skiff_files::rename(&path, &new_path)
+    let new_path =
+        dir.join(format!("kept-{}.kubeconfig", skiff_util::clock::now().as_millisecond()));
+    skiff_util::files::rename(&path, &new_path)
         .with_context(|| format!("cannot rename {} to keep it", path.display()))?;
     eprintln!(
         "skiff: the kubeconfig may contain credentials for other clusters, so it was renamed; \
@@ -348,8 +349,8 @@ pub(crate) fn keep_kubeconfig_of_other_clusters(dir: &Path) -> anyhow::Result<()
 /// keeps the next cluster in `dir` from adopting the key.
 fn keep_recovery_key(dir: &Path) -> anyhow::Result<()> {
     let Some(path) = recovery::file_to_take_away(dir) else { return Ok(()) };
-    let new_path = dir.join(format!("kept-{}.key", skiff_clock::now().as_millisecond()));
-    skiff_files::rename(&path, &new_path)
+    let new_path = dir.join(format!("kept-{}.key", skiff_util::clock::now().as_millisecond()));
+    skiff_util::files::rename(&path, &new_path)
         .with_context(|| format!("cannot rename {} to keep it", path.display()))?;
     eprintln!(
         "skiff: the recovery key is now in {}, because backups in other places need it; if you \

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use anyhow::Context;
 use skiff_agent::runtime::docker::Docker;
 use skiff_agent::runtime::program_image::Family;
-use skiff_learn::LearnArgs;
-use skiff_learn::image::{self, Images};
+use skiff_lab::learn::LearnArgs;
+use skiff_lab::learn::image::{self, Images};
 
 const LESSON_IMAGES: Family = Family {
     repository: image::REPOSITORY,
@@ -18,7 +18,7 @@ const LESSON_IMAGES: Family = Family {
 
 pub(crate) async fn run(args: LearnArgs) -> anyhow::Result<ExitCode> {
     let images = DockerLessonImages(args.docker_socket.clone());
-    skiff_learn::run(args, images).await
+    skiff_lab::learn::run(args, images).await
 }
 
 /// Creates and removes the lessons' images in Docker. The field is the path of Docker's socket.

@@ -8,9 +8,9 @@ use anyhow::{Context, bail, ensure};
 use clap::ArgMatches;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
-use skiff_backup::Catalog;
-use skiff_backup::claim::{self, Request};
 use skiff_client::Api;
+use skiff_lifecycle::backup::Catalog;
+use skiff_lifecycle::backup::claim::{self, Request};
 
 use super::backup::terminal_messages;
 use super::check::fetch_reports;
@@ -43,7 +43,7 @@ pub(crate) async fn restore_claims(flags: &ArgMatches) -> anyhow::Result<()> {
             request.names.join(" and ")
         )
     })?;
-    let now = skiff_clock::now();
+    let now = skiff_util::clock::now();
     let messages = terminal_messages();
     if let Some(caveat) = &backup.caveat {
         (messages.warn)(caveat);
@@ -80,7 +80,7 @@ fn check_choice(backup: &BackupFile, request: &Request, now: Timestamp) -> anyho
          The application may have lost its files, and started again without them. Run {}",
         commands(given_flags)
     );
-    let is_recent = skiff_clock::elapsed(backup.time, now) <= MAX_AGE_FOR_OVERWRITING;
+    let is_recent = skiff_util::clock::elapsed(backup.time, now) <= MAX_AGE_FOR_OVERWRITING;
     ensure!(
         is_recent || !request.overwrite,
         "the newest good backup of {name} is {} old, so nothing was changed; to replace the \

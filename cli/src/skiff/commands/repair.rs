@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{ArgMatches, Command, FromArgMatches as _, Subcommand};
-use skiff_ip::{Family, Ips};
 use skiff_lifecycle::repair::{self, ETCD_FLAGS, Master, Outcome, Rejoin};
+use skiff_util::ip::{Family, Ips};
 
 use super::install::{InstalledService, START_TIMEOUT};
 use crate::skiff::{access, cluster_dir, preflight};
@@ -135,7 +135,7 @@ pub(super) fn find_master_data_dir_to_repair(flags: &ArgMatches) -> anyhow::Resu
     let master = lab
         .plan
         .masters()
-        .find(|machine| skiff_files::is_same_place(&dir, &lab.plan.data_dir(machine)));
+        .find(|machine| skiff_util::files::is_same_place(&dir, &lab.plan.data_dir(machine)));
     let master = master.with_context(|| {
         format!(
             "{0} is a lab; name one of its masters, as with --data-dir {0}/master-1",
@@ -186,7 +186,7 @@ pub(super) async fn apply_master_repair(
 /// returns true. Otherwise returns false.
 fn print_repair_messages_if_done(outcome: Outcome) -> bool {
     let Outcome::Done(lines) = outcome else { return false };
-    lines.iter().for_each(|line| println!("skiff: {}", skiff_advice::complete(line)));
+    lines.iter().for_each(|line| println!("skiff: {}", skiff_util::advice::complete(line)));
     true
 }
 

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches as _};
-use skiff_advice::{DATA_DIR, quote};
 use skiff_lab::{Lab, Machine};
 use skiff_lifecycle::repair::{ETCD_FLAGS, KeySource, LabLayout, Restore};
+use skiff_util::advice::{DATA_DIR, quote};
 
 use super::install::{self, InstalledService, START_TIMEOUT};
 use super::repair;

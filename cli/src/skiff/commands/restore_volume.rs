@@ -6,9 +6,9 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use clap::{Arg, ArgAction, ArgMatches};
 use kube::Client;
-use skiff_backup::Catalog;
-use skiff_backup::claim::{self, Outcome, Request};
-use skiff_files::progress::size;
+use skiff_lifecycle::backup::Catalog;
+use skiff_lifecycle::backup::claim::{self, Outcome, Request};
+use skiff_util::files::progress::size;
 
 use super::backup::terminal_messages;
 use super::check::newest_copy::restore_command;

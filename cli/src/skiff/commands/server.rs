@@ -3,8 +3,8 @@
 use std::future::pending;
 use std::net::SocketAddr;
 
-use skiff_ip::{Family, Ips};
 use skiff_lifecycle::{advertised, disk};
+use skiff_util::ip::{Family, Ips};
 
 use crate::skiff::args::master::{MasterOptions, warn_if_not_listening_on};
 use crate::skiff::args::{ServerArgs, api_only};

@@ -112,7 +112,7 @@ async fn run_master_and_node(
     if let Some(family) = missing_family.filter(|_| args.common.node_ip.is_none()) {
         supervisor.watch_address(address, address::gained(address, family));
     }
-    let node_started = skiff_clock::now();
+    let node_started = skiff_util::clock::now();
     let issuer = Some(control_plane.node_certificate_issuer());
     let machine = node::NodeMachine { lock, name: name.clone(), ips, bind, options, issuer };
     let mut proxied = node::start_agent_and_proxy(

@@ -13,11 +13,11 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::api::ListParams;
 use kube::{Client, ResourceExt};
 use serde::Serialize;
-use skiff_advice::{DATA_DIR, LAB_DIR};
 use skiff_api::volume::{BACKUP, home, is_excluded_from_backups};
 use skiff_apiserver::master_reports::{Backups, Report, SavedVolume};
-use skiff_backup::volumes;
 use skiff_client::Api;
+use skiff_lifecycle::backup::volumes;
+use skiff_util::advice::{DATA_DIR, LAB_DIR};
 
 use super::install::InstalledService;
 use crate::advice::command_to_run_skiff_as_root;
@@ -189,7 +189,8 @@ pub(super) fn format_lines(
     }
     if claims.iter().any(|claim| claim.copy.is_some()) {
         let command = format!("`skiff restore --volume NAMESPACE/CLAIM{}`", DATA_DIR.with(dir));
-        text += &format!("restore   {} brings a claim back\n", skiff_advice::complete(&command));
+        text +=
+            &format!("restore   {} brings a claim back\n", skiff_util::advice::complete(&command));
     }
     let left_out = Vec::from_iter(claims.iter().filter(|claim| claim.left_out));
     if !left_out.is_empty() {
@@ -216,7 +217,7 @@ fn advise(protection: Protection, masters: &[Report], dir: &Path) -> Option<Stri
             let step = how_to_set_flag("--backup-dir DIR", dir);
             Some(format!("to survive the loss of that disk, {step} with a DIR on another disk"))
         }
-        Protection::NoCopy if saves_volumes => Some(skiff_advice::complete(
+        Protection::NoCopy if saves_volumes => Some(skiff_util::advice::complete(
             "the next scheduled backup tries to save them; `skiff backup FILE` makes a copy now",
         )),
         Protection::NoCopy if saves_objects => {

@@ -22,8 +22,8 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("skiff_cli::skiff::cluster_info", "skiff_agent::cluster_settings"),
     ("skiff_cli::skiff::leader", "skiff_apiserver::masters::cluster_settings"),
     ("skiff_cli::skiff::scheduled_backups", "skiff_apiserver::additions::scheduled_backups"),
-    ("skiff_cli::skiff::volume_restore", "skiff_backup::deliver"),
-    ("skiff_cli::skiff::master::volume_restore", "skiff_backup::deliver"),
+    ("skiff_cli::skiff::volume_restore", "skiff_lifecycle::backup::deliver"),
+    ("skiff_cli::skiff::master::volume_restore", "skiff_lifecycle::backup::deliver"),
     ("skiff_gateway::policy", "skiff_gateway::filters"),
     ("skiff_gateway::proxy", "skiff_gateway::server"),
     ("skiff_proxy::dns::forward", "skiff_proxy::dns::upstream"),
@@ -141,7 +141,7 @@ mod tests {
         for (_, new) in old_and_new_module_paths() {
             let (package, module) = new.split_once("::").unwrap_or((&new, "lib"));
             let directory = match package.strip_prefix("skiff_").unwrap() {
-                "backup" => "lifecycle/backup",
+                "backup" => "lifecycle/src/backup/",
                 "client" => "api/client",
                 "gateway" => "gateway/dataplane",
                 "gateway_control" => "gateway/control",

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use skiff_apiserver::cluster_id::{self, Stamp};
 use skiff_client::Api;
-use skiff_files::Access;
+use skiff_util::files::Access;
 use tokio::sync::Notify;
 use tower::BoxError;
 
@@ -164,7 +164,7 @@ impl NodeClusterMembership {
              To move the node there instead, which removes its pods and keeps the files of its \
              volumes, run `skiff move-node {} --data-dir {}`",
             found.id,
-            skiff_advice::quote(&self.data_dir)
+            skiff_util::advice::quote(&self.data_dir)
         );
         if matches!(Record::read(&self.data_dir), Ok(Some(saved)) if saved.id == found.id) {
             self.moved.notify_one();
@@ -204,7 +204,7 @@ impl Record {
         let dir = file.parent().unwrap_or(data_dir);
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         created
-            .and_then(|()| skiff_files::replace(&file, &text, Access::Public))
+            .and_then(|()| skiff_util::files::replace(&file, &text, Access::Public))
             .with_context(|| format!("cannot write {}", file.display()))
     }
 }

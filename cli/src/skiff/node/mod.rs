@@ -16,7 +16,7 @@ use skiff_agent::NamespaceLock;
 use skiff_agent::config::ContainerOptions;
 use skiff_api::cluster_settings::ClusterSettings;
 use skiff_client::machine_problems;
-use skiff_ip::{Family, Ips};
+use skiff_util::ip::{Family, Ips};
 use tokio::sync::watch;
 
 use super::args::{CommonArgs, NodeArgs};
@@ -118,7 +118,7 @@ pub(super) fn start_agent_and_proxy(
     let client = cluster.client.clone();
     let proxied_rx = ready_rx.clone();
     supervisor.spawn_restarting("load balancers", move |cancel| {
-        skiff_balancer::run(name.clone(), client.clone(), proxied_rx.clone(), cancel)
+        skiff_pod_network::announcer::run(name.clone(), client.clone(), proxied_rx.clone(), cancel)
     });
     let client = cluster.client;
     supervisor.spawn_restarting("proxy", move |cancel| {

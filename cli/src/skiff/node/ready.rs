@@ -14,7 +14,7 @@ use kube::runtime::watcher::Config;
 use sd_notify::NotifyState;
 use skiff_api::node::is_ready;
 use skiff_client::{Api, Change, Reflector};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use tracing::warn;

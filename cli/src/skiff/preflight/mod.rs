@@ -20,18 +20,18 @@ use skiff_agent::config::ContainerOptions;
 use skiff_agent::runtime::engine::{self, Engine};
 use skiff_agent::runtime::shims::Sharing;
 use skiff_client::machine_problems;
-use skiff_files::data_dir::LOCK_FILE;
-use skiff_files::{private, trusted};
+use skiff_util::files::data_dir::LOCK_FILE;
+use skiff_util::files::{private, trusted};
 
 use super::args::NodeArgs;
 
 /// Fails unless this process runs as root, which it needs to manage network interfaces, firewall
 /// rules and containers.
 pub(super) fn require_root(command: &str) -> anyhow::Result<()> {
-    if skiff_advice::is_root() {
+    if skiff_util::advice::is_root() {
         return Ok(());
     }
-    let again = skiff_advice::repeat_with_sudo(&[]);
+    let again = skiff_util::advice::repeat_with_sudo(&[]);
     bail!("{command} changes network interfaces and rules, which needs root; run `{again}`")
 }
 

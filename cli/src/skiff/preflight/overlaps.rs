@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn only_a_new_node_within_the_pods_range_is_refused() {
-        let ranges = Ranges::of_new_cluster(skiff_ip::Family::V4, &[]);
+        let ranges = Ranges::of_new_cluster(skiff_util::ip::Family::V4, &[]);
         let network = |net: &str| Used::Network(net.parse().unwrap(), None);
         let new = tempfile::tempdir().unwrap();
         let old = tempfile::tempdir().unwrap();

@@ -210,7 +210,7 @@ fn render_explanation(explanation: Explanation) -> String {
 
 async fn fetch_admin_token(session: &Session) -> anyhow::Result<Vec<u8>> {
     let secret = session.get(&format!("/api/v1/namespaces/{NAMESPACE}/secrets/{NAME}")).await?;
-    skiff_json::bytes(&secret["data"]["token"])
+    skiff_text::json::bytes(&secret["data"]["token"])
         .context("the token in the gateway's Secret is not valid base64")
 }
 

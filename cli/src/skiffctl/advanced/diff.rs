@@ -108,7 +108,8 @@ async fn write_objects_before_and_after_apply(
         };
         let file = format!("{version}.{}.{namespace}.{name}", kind.kind);
         for (directory, object) in [(live, &before), (merged, &after)] {
-            let text = if object.is_null() { String::new() } else { skiff_yaml::write(object)? };
+            let text =
+                if object.is_null() { String::new() } else { skiff_text::yaml::write(object)? };
             // The diff tool prints the text directly to the terminal.
             std::fs::write(directory.join(&file), output::escape_controls(&text).as_bytes())?;
         }

@@ -79,7 +79,7 @@ pub(crate) async fn run(session: &Session, args: WaitArgs) -> anyhow::Result<()>
         args.output.as_deref().map(crate::skiffctl::shared::output::Format::parse).transpose()?;
     let checks_once = limit.is_zero();
     let limit = if checks_once { SINGLE_CHECK_TIMEOUT } else { limit };
-    let deadline = skiff_clock::after(tokio::time::Instant::now(), limit);
+    let deadline = skiff_util::clock::after(tokio::time::Instant::now(), limit);
     if goals.contains(&WaitGoal::Create) && !checks_once {
         let created = tokio::time::timeout_at(deadline, wait_for_first_match(session, &args)).await;
         created.map_err(|_| anyhow!("timed out waiting for a matching object"))??;

@@ -129,7 +129,7 @@ pub(crate) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
     }
     if args.wait && args.dry_run == DryRun::None {
         let limit = if limit.is_zero() { duration::FOREVER } else { limit };
-        let deadline = skiff_clock::after(tokio::time::Instant::now(), limit);
+        let deadline = skiff_util::clock::after(tokio::time::Instant::now(), limit);
         for (object, response) in &terminating {
             // The server responds with either the deleted object or a `Status`. Both contain the
             // object's UID.

@@ -131,7 +131,7 @@ fn render_for_editor(args: &EditArgs, originals: &[FoundObject]) -> anyhow::Resu
     if args.output == "json" {
         output::json_text(document)
     } else {
-        Ok(skiff_yaml::write(&document)?)
+        Ok(skiff_text::yaml::write(&document)?)
     }
 }
 
@@ -165,7 +165,7 @@ async fn send_edited_objects(
     text: &str,
     report: &ResultPrinter,
 ) -> anyhow::Result<()> {
-    skiff_yaml::reject_repeated_keys(text)?;
+    skiff_text::yaml::reject_repeated_keys(text)?;
     let write_args =
         WriteObjectArgs { field_manager: args.field_manager.clone(), ..WriteObjectArgs::default() };
     for after in manifest::parse(text)? {

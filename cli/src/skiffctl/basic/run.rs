@@ -255,7 +255,7 @@ pub(crate) async fn wait_for_pod_start(
 
 /// Applies the patch from `--overrides` to the generated pod.
 fn apply_overrides(pod: &mut Value, text: &str, patch_type: &str) -> anyhow::Result<()> {
-    let documents = skiff_yaml::read_all(text).context("invalid --overrides")?;
+    let documents = skiff_text::yaml::read_all(text).context("invalid --overrides")?;
     let [patch] = documents.as_slice() else {
         bail!("--overrides must contain exactly one JSON or YAML document")
     };

@@ -37,7 +37,7 @@ pub(crate) async fn run(session: &Session, args: VersionArgs) -> anyhow::Result<
     if args.output.as_deref() == Some("json") {
         print!("{}", json_text(versions)?);
     } else {
-        print!("{}", skiff_yaml::write(&versions)?);
+        print!("{}", skiff_text::yaml::write(&versions)?);
     }
     Ok(())
 }

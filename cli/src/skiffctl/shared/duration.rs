@@ -11,7 +11,7 @@ pub(crate) const FOREVER: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Parses a duration. Zero may be written as `0`, without a unit.
 pub(crate) fn parse(text: &str) -> anyhow::Result<Duration> {
-    skiff_duration::parse(text)
+    skiff_text::duration::parse(text)
         .with_context(|| format!("{text:?} is not a duration such as 30s, 5m or 1h30m"))
 }
 

@@ -11,7 +11,7 @@ use hyper_util::client::proxy::matcher::Matcher;
 use kube::Client;
 use kube::config::{AuthInfo, Cluster, KubeConfigOptions, Kubeconfig, NamedCluster, NamedContext};
 use nix::unistd::{AccessFlags, Uid, User, access};
-use skiff_advice::{DATA_DIR, LAB_DIR, Scope, quote};
+use skiff_util::advice::{DATA_DIR, LAB_DIR, Scope, quote};
 
 use crate::advice;
 use crate::skiffctl::args::GlobalArgs;
@@ -34,7 +34,11 @@ pub(crate) fn record_flags_for_suggested_commands(global: &GlobalArgs) {
         global.given_namespace().map(|name| format!(" -n {}", quote(name))),
     ];
     let flags = flags.into_iter().flatten().collect();
-    skiff_advice::declare(vec![Scope::new(&["skiffctl"], skiff_advice::is_root(), flags)]);
+    skiff_util::advice::declare(vec![Scope::new(
+        &["skiffctl"],
+        skiff_util::advice::is_root(),
+        flags,
+    )]);
 }
 
 /// Returns the client's configuration: the server's address, the credentials and the context's
@@ -141,11 +145,12 @@ pub(crate) fn expiry_advice(config: &kube::Config) -> Option<String> {
             // The second of a JWT's three parts contains the claims.
             let encoded_claims = user["token"].as_str()?.split('.').nth(1)?;
             let claims = BASE64_URL_SAFE_NO_PAD.decode(encoded_claims).ok()?;
-            skiff_json::read(&claims).ok()?["exp"].as_i64()?
+            skiff_text::json::read(&claims).ok()?["exp"].as_i64()?
         }
     };
-    let expired_at =
-        jiff::Timestamp::from_second(seconds).ok().filter(|expiry| *expiry < skiff_clock::now())?;
+    let expired_at = jiff::Timestamp::from_second(seconds)
+        .ok()
+        .filter(|expiry| *expiry < skiff_util::clock::now())?;
     let fix = "to get a new kubeconfig, run `skiff kubeconfig` or `skiff user add NAME` as root on a \
          master";
     Some(format!("the kubeconfig expired on {}; {fix}", expired_at.strftime("%F")))
@@ -206,7 +211,7 @@ fn validate_and_complete_kubeconfig(
 fn read_client_identity(config: &kube::Config) -> Option<rustls::sign::CertifiedKey> {
     let user = serde_json::to_value(&config.auth_info).ok()?;
     let read = |field: &str| match user[format!("{field}-data")].as_str() {
-        Some(data) => skiff_json::base64(data),
+        Some(data) => skiff_text::json::base64(data),
         None => std::fs::read(user[field].as_str()?).ok(),
     };
     skiff_http::read_identity(&read("client-certificate")?, &read("client-key")?).ok()

@@ -96,7 +96,7 @@ pub(crate) async fn load(session: &Session, files: &FileArgs) -> anyhow::Result<
 pub(crate) fn check_name_and_namespace(object: &mut Value, namespace: &str) -> anyhow::Result<()> {
     if let Some(object_namespace) = object.pointer_mut("/metadata/namespace")
         && !is_string_or_null(object_namespace)
-        && skiff_yaml::read(namespace).is_ok_and(|unquoted| unquoted == *object_namespace)
+        && skiff_text::yaml::read(namespace).is_ok_and(|unquoted| unquoted == *object_namespace)
     {
         *object_namespace = namespace.into();
     }
@@ -142,7 +142,7 @@ async fn load_without_name_checks(files: &FileArgs) -> anyhow::Result<Vec<Manife
     let mut manifests = Vec::new();
     for name in &files.filename {
         if name.starts_with("http://") || name.starts_with("https://") {
-            let text = download(name).await.and_then(|bytes| Ok(skiff_yaml::decode(&bytes)?));
+            let text = download(name).await.and_then(|bytes| Ok(skiff_text::yaml::decode(&bytes)?));
             let text = text.with_context(|| format!("cannot read {name}"))?;
             parse_and_add_manifests(&mut manifests, files, name, &text)?;
             continue;
@@ -198,7 +198,7 @@ fn parse_and_add_manifests(
 
 /// Reads a text file, or standard input if `path` is `-`.
 pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
-    Ok(skiff_yaml::decode(&read_bytes(path)?)?)
+    Ok(skiff_text::yaml::decode(&read_bytes(path)?)?)
 }
 
 /// Reads the bytes of a file, or of standard input if `path` is `-`.
@@ -278,7 +278,7 @@ pub(crate) fn parse_with_origins(text: &str) -> anyhow::Result<Vec<Manifest>> {
 
 /// Parses a text as a sequence of YAML documents, or as JSON.
 pub(crate) fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
-    skiff_yaml::read_all(text).map_err(|error| add_yaml_hint_to_error(text, error.into()))
+    skiff_text::yaml::read_all(text).map_err(|error| add_yaml_hint_to_error(text, error.into()))
 }
 
 /// Converts the parsed `documents` of `source` into manifests that know their position in the text.
@@ -359,7 +359,7 @@ mod tests {
     fn only_the_commands_own_namespace_needs_no_quotes() {
         for written in ["4711", "010", "089", "12e3", "no"] {
             let mut object =
-                skiff_yaml::read(&format!("metadata: {{namespace: {written}}}")).unwrap();
+                skiff_text::yaml::read(&format!("metadata: {{namespace: {written}}}")).unwrap();
             for other in ["default", "7"] {
                 assert!(
                     check_name_and_namespace(&mut object, other).is_err(),
@@ -377,7 +377,7 @@ mod tests {
         for (labels, expected) in
             [("{a: '2', b: 3}", Some(true)), ("", Some(false)), ("{a: 2}", None), ("[a=2]", None)]
         {
-            let object = skiff_yaml::read(&format!("metadata:\n  labels: {labels}")).unwrap();
+            let object = skiff_text::yaml::read(&format!("metadata:\n  labels: {labels}")).unwrap();
             let manifest =
                 Manifest { source: "f".into(), object, origin: ManifestLocation::default() };
             assert_eq!(manifest.matches_selector(&selector).ok(), expected, "{labels}");

@@ -1,7 +1,7 @@
 //! Remembers where an object is in its manifest file, and adds that position and a suggested fix to
 //! errors.
 //!
-//! The server's message is never changed. [`skiff_yaml::mistakes`] reads the manifest again to look
+//! The server's message is never changed. [`skiff_text::yaml::mistakes`] reads the manifest again to look
 //! for the cause, but only after a failure. This module tells it which fields to examine.
 
 use std::cell::OnceCell;
@@ -14,7 +14,7 @@ use skiff_api::catalogue::Outline;
 use skiff_api::shape::{self, Struct};
 use skiff_api::untyped::text;
 use skiff_observability::names::nearest;
-use skiff_yaml::mistakes::{self, Written};
+use skiff_text::yaml::mistakes::{self, Written};
 
 use super::discover::Kind;
 use super::errors::{self, Advice};
@@ -164,7 +164,7 @@ impl ManifestLocation {
     /// starts at the last patch, because its values override all earlier values.
     fn find_mistake_in_manifest_or_patches(
         &self,
-        find: &dyn Fn(&Written) -> Option<skiff_yaml::Error>,
+        find: &dyn Fn(&Written) -> Option<skiff_text::yaml::Error>,
     ) -> Option<String> {
         let mut places = self.parsed_manifest_and_patches().rev();
         places.find_map(|(source, written)| {
@@ -179,7 +179,7 @@ impl ManifestLocation {
 /// is valid, `error` may have another cause, so the description is only appended to `error`.
 pub(crate) fn add_yaml_hint_to_error(text: &str, error: anyhow::Error) -> anyhow::Error {
     match mistakes::in_text(text) {
-        Some(mistake) if skiff_yaml::read_all(text).is_err() => mistake.into(),
+        Some(mistake) if skiff_text::yaml::read_all(text).is_err() => mistake.into(),
         mistake => append_advice(error, mistake.as_ref().map(ToString::to_string)),
     }
 }
@@ -191,7 +191,7 @@ pub(crate) fn explain_kubeconfig_error(global: &GlobalArgs, error: anyhow::Error
         let Ok(text) = super::manifest::read(path) else { continue };
         let in_text = mistakes::in_text(&text);
         if let Some(mistake) = &in_text
-            && skiff_yaml::read_all(&text).is_err()
+            && skiff_text::yaml::read_all(&text).is_err()
         {
             return anyhow!("cannot read the kubeconfig {}: {mistake}", path.display());
         }
@@ -222,7 +222,7 @@ fn find_cause_of_rejection(
     written: &Written,
     object: &Value,
     status: &Status,
-) -> Option<skiff_yaml::Error> {
+) -> Option<skiff_text::yaml::Error> {
     let version = text(&object["apiVersion"]);
     let (group, version) = version.split_once('/').unwrap_or(("", version));
     let fields = Outline::find_kind(group, version, text(&object["kind"])).and_then(Outline::shape);
@@ -264,7 +264,7 @@ fn find_decoding_mistake(
     written: &Written,
     fields: Option<&'static Struct>,
     status: &Status,
-) -> Option<skiff_yaml::Error> {
+) -> Option<skiff_text::yaml::Error> {
     let (object, fields) = match fields {
         Some(fields) => (written.value(), fields),
         // The metadata has the same fields in every kind, so check it against the schema of a Pod.

@@ -138,7 +138,7 @@ impl Format {
                 write_raw(json_text(single_object_or_list(objects, unwrap_single))?)
             }
             Self::Yaml { .. } => {
-                let text = skiff_yaml::write(&single_object_or_list(objects, unwrap_single))?;
+                let text = skiff_text::yaml::write(&single_object_or_list(objects, unwrap_single))?;
                 let separator = if is_first { "" } else { "---\n" };
                 write_raw(format!("{separator}{text}"));
             }
@@ -159,7 +159,7 @@ impl Format {
 
 /// Prints a YAML document unchanged, because a program may read it.
 pub(crate) fn print_yaml(document: &Value) -> anyhow::Result<()> {
-    write_raw(skiff_yaml::write(document)?);
+    write_raw(skiff_text::yaml::write(document)?);
     Ok(())
 }
 
@@ -183,7 +183,7 @@ pub(crate) fn hide_managed_fields(object: &mut Value) {
 /// Decodes base64 text, such as a value in a Secret. Returns `None` if the text is not valid
 /// base64.
 pub(crate) fn from_base64(text: &str) -> Option<Vec<u8>> {
-    skiff_json::base64(text.trim())
+    skiff_text::json::base64(text.trim())
 }
 
 /// Encodes bytes as base64, for example for a value in a Secret.

@@ -306,7 +306,7 @@ fn format_value(value: &Value, shape: Shape) -> Option<String> {
         },
         _ => value.clone(),
     };
-    let yaml = skiff_yaml::write(&readable).unwrap_or_else(|_| readable.to_string());
+    let yaml = skiff_text::yaml::write(&readable).unwrap_or_else(|_| readable.to_string());
     Some(yaml.strip_suffix('\n').unwrap_or(&yaml).to_owned())
 }
 
@@ -335,7 +335,7 @@ mod tests {
     }
 
     fn object_from(fields: &str) -> Value {
-        let mut object = skiff_yaml::read(&format!("{{{fields}}}")).unwrap();
+        let mut object = skiff_text::yaml::read(&format!("{{{fields}}}")).unwrap();
         object.put(&["metadata", "name"], "web");
         object
     }

@@ -108,7 +108,7 @@ pub(crate) async fn delete_and_recreate_objects(
             None => Ok(()),
         });
     }
-    let deadline = skiff_clock::after(Instant::now(), DELETION_TIMEOUT);
+    let deadline = skiff_util::clock::after(Instant::now(), DELETION_TIMEOUT);
     for (replacement, deletion) in replacements.iter().zip(&deletions) {
         if let Some(old) = &replacement.old
             && deletion.is_ok()

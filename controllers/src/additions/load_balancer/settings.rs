@@ -104,7 +104,7 @@ impl AddressPool {
 /// Parses a single address, a CIDR or `FIRST-LAST`, and returns the first and the last address. For
 /// an IPv4 CIDR larger than /31, the network and broadcast addresses are excluded.
 fn parse_address_range(text: &str) -> Option<(IpAddr, IpAddr)> {
-    let cidr = skiff_ip::range_without_leading_zeros(text).parse::<IpNet>();
+    let cidr = skiff_util::ip::range_without_leading_zeros(text).parse::<IpNet>();
     let (first, last): (IpAddr, IpAddr) = match cidr {
         Ok(net) => (net.hosts().next()?, net.hosts().next_back()?),
         Err(_) => {

@@ -77,7 +77,7 @@ pub(super) fn time_until_next_warning(
 
 fn attachment_age(attachment: &VolumeAttachment, now: Timestamp) -> Duration {
     let created = attachment.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
-    skiff_clock::elapsed(created, now)
+    skiff_util::clock::elapsed(created, now)
 }
 
 pub(super) fn attach_failure_message(user: &VolumeUser, cause: &str) -> String {

@@ -16,6 +16,7 @@ pub(super) mod plan;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::snapshot::{Group, Snapshot};
 use http::Request;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
@@ -26,7 +27,6 @@ use skiff_api::volume::{
     LOCAL_PROVISIONER, PROVISIONED_BY, SIZE_ENFORCED, is_built_in, is_home, size_limit,
 };
 use skiff_api::volume_transfer::{Report, TRANSFER, Transfer, blocked, url};
-use skiff_snapshot::{Group, Snapshot};
 
 use super::local::LocalProvisioner;
 use super::{bound, bound_claim_uid};

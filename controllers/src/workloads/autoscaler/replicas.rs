@@ -178,16 +178,18 @@ fn may_be_startup_usage(pod: &Pod, reading: &PodMetricReading, now: Timestamp) -
         ready.last_transition_time.as_ref().map_or(started_at, |time| time.0);
     let is_unready = ready.status == "False";
 
-    let is_initializing = skiff_clock::later(started_at, CPU_INITIALIZATION_PERIOD) > now;
+    let is_initializing = skiff_util::clock::later(started_at, CPU_INITIALIZATION_PERIOD) > now;
     if is_initializing {
         // The CPU value is an average over the period `reading.window`. For a young pod, trust the
         // value only if that whole period lies after the pod became ready.
         return is_unready
-            || reading.measured_at < skiff_clock::later(readiness_changed_at, reading.window);
+            || reading.measured_at
+                < skiff_util::clock::later(readiness_changed_at, reading.window);
     }
     // The pod started longer ago than `CPU_INITIALIZATION_PERIOD`. Distrust its CPU value only if
     // the pod has never been ready.
-    is_unready && skiff_clock::later(started_at, INITIAL_READINESS_DELAY) > readiness_changed_at
+    is_unready
+        && skiff_util::clock::later(started_at, INITIAL_READINESS_DELAY) > readiness_changed_at
 }
 
 /// Computes the number of replicas for a metric that is measured per pod. Returns this number and

@@ -220,7 +220,7 @@ impl Controller for CronJobs {
         jobs.extend(uncached_jobs);
 
         let schedule_changed_at = self.schedule_changes.last_change(key, &cron);
-        let mut plan = plan_cron_job(&cron, &jobs, schedule_changed_at, skiff_clock::now());
+        let mut plan = plan_cron_job(&cron, &jobs, schedule_changed_at, skiff_util::clock::now());
         for job in &plan.replaced {
             self.delete_job(key, &cron, job).await?;
         }

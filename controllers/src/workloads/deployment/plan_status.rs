@@ -259,7 +259,7 @@ fn track_rollout_progress(
 
     // Compare the time since the last progress with the deadline.
     let last_progress = conditions.get(PROGRESSING)?.last_update_time.as_ref()?.0;
-    let time_without_progress = skiff_clock::elapsed(last_progress, conditions.now);
+    let time_without_progress = skiff_util::clock::elapsed(last_progress, conditions.now);
     if time_without_progress < deadline {
         // Wait one second longer, because timestamps in the API are truncated to whole seconds.
         let remaining = deadline.saturating_sub(time_without_progress);

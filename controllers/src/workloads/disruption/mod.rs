@@ -287,8 +287,8 @@ fn unexpired_disrupted_pod_entries(
     for (name, evicted_at) in stored_status.disrupted_pods.iter().flatten() {
         let pod = covered.iter().find(|pod| meta::name(&pod.metadata) == name);
         let awaits_deletion = pod.is_some_and(|pod| !meta::is_deleting(&pod.metadata));
-        let expires_at = skiff_clock::later(evicted_at.0, DELETION_TIMEOUT);
-        let remaining = skiff_clock::elapsed(now, expires_at);
+        let expires_at = skiff_util::clock::later(evicted_at.0, DELETION_TIMEOUT);
+        let remaining = skiff_util::clock::elapsed(now, expires_at);
         if awaits_deletion && !remaining.is_zero() {
             disrupted.insert(name.clone(), evicted_at.clone());
             next_expiry = Some(next_expiry.map_or(remaining, |earliest| earliest.min(remaining)));

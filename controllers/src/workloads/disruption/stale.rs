@@ -51,7 +51,7 @@ impl Controller for DisruptionTargetResetController {
         let Some(marked_at) = disruption_target_since(&pod) else {
             return Ok(NextReconcile::OnChange);
         };
-        let remaining = DELETION_TIMEOUT.saturating_sub(skiff_clock::elapsed(marked_at, now));
+        let remaining = DELETION_TIMEOUT.saturating_sub(skiff_util::clock::elapsed(marked_at, now));
         if !remaining.is_zero() {
             return Ok(NextReconcile::After(remaining));
         }

@@ -72,6 +72,6 @@ pub(super) fn remaining_back_off(
 ) -> Option<Duration> {
     let doublings = u32::try_from(earlier_failures).unwrap_or(0).min(16);
     let back_off = FIRST_BACK_OFF.saturating_mul(1 << doublings).min(MAX_BACK_OFF);
-    let remaining = skiff_clock::elapsed(now, skiff_clock::later(failed_at, back_off));
+    let remaining = skiff_util::clock::elapsed(now, skiff_util::clock::later(failed_at, back_off));
     (!remaining.is_zero()).then_some(remaining)
 }

@@ -119,7 +119,7 @@ impl DeletionRank {
 /// Returns the order of magnitude of the time between `since` and `now`. This is the number of
 /// binary digits in the number of seconds. For example, all times from 64 to 127 seconds give 7.
 fn elapsed_seconds_on_log2_scale(since: Timestamp, now: Timestamp) -> u32 {
-    let seconds = skiff_clock::elapsed(since, now).as_secs();
+    let seconds = skiff_util::clock::elapsed(since, now).as_secs();
     u64::BITS - seconds.leading_zeros()
 }
 

@@ -13,7 +13,7 @@ fn parse_object(age: usize, text: &str) -> Value {
         ingress["spec"]["ingressClassName"] = json!(second);
         ("Ingress", first, ingress)
     } else {
-        (first, second, skiff_yaml::read(rest).unwrap())
+        (first, second, skiff_text::yaml::read(rest).unwrap())
     };
     let (namespace, name) = path.split_once('/').unwrap();
     object["kind"] = json!(kind);

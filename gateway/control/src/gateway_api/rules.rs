@@ -243,6 +243,6 @@ fn parse_session_persistence(spec: &Value, rule: &str) -> ConfigResult<Affinity>
 /// Parses a duration such as `1m30s`, whose units may come in any order. Returns `None` if the
 /// value is missing or invalid, or if it is zero, which means no limit.
 fn parse_duration(value: &Value) -> Option<Duration> {
-    let nanos = i64::try_from(skiff_duration::go_nanos(value.as_str()?)?).ok()?;
+    let nanos = i64::try_from(skiff_text::duration::go_nanos(value.as_str()?)?).ok()?;
     (nanos > 0).then(|| Duration::from_nanos(nanos.unsigned_abs()))
 }

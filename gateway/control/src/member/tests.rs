@@ -27,7 +27,7 @@ fn join_test_mesh() -> (WatchedObjects, Membership, MeshDialler) {
     let node = "spec: {podCIDRs: [10.244.0.0/24]}";
     for (kind, yaml) in [(Kind::Node, node), (Kind::Service, service), (Kind::EndpointSlice, slice)]
     {
-        objects.apply_event(kind, Change::Put(skiff_yaml::read(yaml).unwrap()));
+        objects.apply_event(kind, Change::Put(skiff_text::yaml::read(yaml).unwrap()));
     }
     let silent = tower::service_fn(|_| {
         std::future::pending::<io::Result<http::Response<kube::client::Body>>>()

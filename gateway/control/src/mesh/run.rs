@@ -91,11 +91,11 @@ pub async fn run(
                 state.update_and_send_routing_table(false);
             }
             Ok(()) = pods_rx.changed() => state.update_and_send_routing_table(true),
-            () = skiff_clock::sleep_until(state.delayed_until) => state.update_and_send_routing_table(false),
+            () = skiff_util::clock::sleep_until(state.delayed_until) => state.update_and_send_routing_table(false),
             () = state.writer.wait_for_work(), if state.delayed_until.is_none() => state.start_writes(),
             () = sleep(TRIM_PAUSE), if events_since_trim >= TRIM_EVENTS => {
                 events_since_trim = 0;
-                skiff_malloc::trim();
+                skiff_util::malloc::trim();
             }
         }
     }
@@ -157,7 +157,8 @@ impl MeshState {
         // table to the proxy. ConfigMaps have their own watch, so the ConfigMap may be about to
         // arrive.
         let now = Instant::now();
-        let until = delayed_until.unwrap_or_else(|| skiff_clock::after(now, MISSING_DATA_TIMEOUT));
+        let until =
+            delayed_until.unwrap_or_else(|| skiff_util::clock::after(now, MISSING_DATA_TIMEOUT));
         if now < until
             && self.model.missing.values().flatten().any(|key| key.kind == Kind::ConfigMap)
         {

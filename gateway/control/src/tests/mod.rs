@@ -32,7 +32,7 @@ pub(crate) fn key(kind: Kind, path: &str) -> ObjectKey {
 
 pub(crate) fn named_object(path: &str, yaml: &str) -> Value {
     let (namespace, name) = path.split_once('/').unwrap();
-    let mut object: Value = skiff_yaml::read(yaml).unwrap();
+    let mut object: Value = skiff_text::yaml::read(yaml).unwrap();
     object["metadata"]["namespace"] = json!(namespace);
     object["metadata"]["name"] = json!(name);
     object

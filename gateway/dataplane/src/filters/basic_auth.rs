@@ -9,7 +9,7 @@ use std::time::Duration;
 use base64::prelude::*;
 use http::{HeaderMap, StatusCode};
 use sha_crypt::{PasswordVerifier as _, ShaCrypt};
-use skiff_panics::{Work, spawn_blocking};
+use skiff_util::panics::{Work, spawn_blocking};
 use tokio::sync::Semaphore;
 
 use super::truncated_sha256;

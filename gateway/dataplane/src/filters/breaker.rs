@@ -38,7 +38,7 @@ impl CircuitBreakerStates {
         };
         let is_trial_due = now >= open.next_trial;
         if is_trial_due {
-            open.next_trial = skiff_clock::after(now, settings.open_for);
+            open.next_trial = skiff_util::clock::after(now, settings.open_for);
         }
         is_trial_due
     }
@@ -64,7 +64,7 @@ impl CircuitBreakerStates {
                 name,
                 CircuitBreakerState {
                     failures,
-                    next_trial: skiff_clock::after(now, settings.open_for),
+                    next_trial: skiff_util::clock::after(now, settings.open_for),
                 },
             );
         }
@@ -86,7 +86,7 @@ mod tests {
         };
         let circuits = CircuitBreakerStates::default();
         let now = Instant::now();
-        let later = skiff_clock::after(now, settings.open_for);
+        let later = skiff_util::clock::after(now, settings.open_for);
         for failed in [true, false, true, true] {
             assert!(circuits.allows_request("a", &settings, now));
             circuits.record_outcome("a".into(), &settings, failed, now);

@@ -9,7 +9,7 @@ use http::StatusCode;
 use http::header::WWW_AUTHENTICATE;
 use parking_lot::Mutex;
 use serde_json::Value;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 
 use crate::message::{self, RequestRefusal};
 use crate::request::Request;

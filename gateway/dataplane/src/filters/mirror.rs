@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, HOST};
 use http::request::Parts;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::sync::Semaphore;
 
 use crate::message::{self, body::Body};

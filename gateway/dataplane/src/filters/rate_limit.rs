@@ -127,8 +127,10 @@ impl Counters {
         };
         let allowed = used < limit;
         if allowed {
-            *counter =
-                RateLimitCounter { expires: skiff_clock::after(now, expires_in), used: used + 1 };
+            *counter = RateLimitCounter {
+                expires: skiff_util::clock::after(now, expires_in),
+                used: used + 1,
+            };
         }
         let remaining = limit.saturating_sub(used).saturating_sub(1);
         Verdict { allowed, limit, remaining, reset_seconds: reset.as_secs_f64().ceil() as u64 }

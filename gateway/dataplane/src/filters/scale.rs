@@ -137,7 +137,7 @@ impl IdleTimers {
         if let Some(time) = last_scale_down
             .filter(|time| time.elapsed() < WAKE_PERIOD && upstream.endpoints.has_ready())
         {
-            tokio::time::sleep_until(skiff_clock::after(time, WAKE_PERIOD)).await;
+            tokio::time::sleep_until(skiff_util::clock::after(time, WAKE_PERIOD)).await;
         }
         if open_requests <= MAX_WAITING_REQUESTS {
             let ready = timeout(settings.wait, upstream.endpoints.ready());

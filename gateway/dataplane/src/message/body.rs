@@ -225,7 +225,7 @@ pub(crate) fn earliest_deadline(
     period: Option<Duration>,
 ) -> Option<Instant> {
     period
-        .map(|period| skiff_clock::after(Instant::now(), period))
+        .map(|period| skiff_util::clock::after(Instant::now(), period))
         .into_iter()
         .chain(deadline)
         .min()

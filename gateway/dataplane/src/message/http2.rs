@@ -13,7 +13,7 @@ use h2::{Reason, RecvStream, SendStream};
 use http::HeaderMap;
 use http::header::CONTENT_LENGTH;
 use http_body::{Body as HttpBody, Frame, SizeHint};
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

@@ -10,7 +10,7 @@ use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skiff_panics::{Work, spawn_blocking};
+use skiff_util::panics::{Work, spawn_blocking};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::listen::ActiveRequest;
@@ -77,7 +77,7 @@ async fn handle_admin_request(
         "/metrics" => {
             let text =
                 render_report(shared, |shared| render_metrics(shared, UserNames::Shown)).await?;
-            Ok(ok_response(skiff_metrics::CONTENT_TYPE, text))
+            Ok(ok_response(skiff_util::metrics::CONTENT_TYPE, text))
         }
         "/routes" => {
             Ok(ok_response("application/json", render_report(shared, render_routes).await?))

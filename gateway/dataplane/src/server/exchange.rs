@@ -12,7 +12,7 @@ use std::time::Instant;
 use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, UPGRADE};
 use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode, Version};
-use skiff_panics::{Work, catch, guard};
+use skiff_util::panics::{Work, catch, guard};
 
 use super::admitted::AdmittedRequest;
 use super::listen::{ActiveRequest, Connection, ConnectionConfig, InFlightTraffic};

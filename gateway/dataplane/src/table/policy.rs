@@ -161,7 +161,7 @@ impl BasicAuth {
 /// Parses a CIDR range. A single IP address is parsed as a range that contains only that address.
 pub fn parse_range(text: &str) -> Result<IpNet, AddrParseError> {
     let address = text.parse::<IpAddr>().map(IpNet::from);
-    address.or_else(|_| skiff_ip::range_without_leading_zeros(text).parse())
+    address.or_else(|_| skiff_util::ip::range_without_leading_zeros(text).parse())
 }
 
 /// Rejects a password hash if its algorithm is unknown. Also rejects a hash that is so slow to

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use skiff_metrics::Family;
+use skiff_util::metrics::Family;
 
 use super::metrics::{Metrics, RouteStats, STATUS_CLASSES, route_labels};
 use crate::filters::Policies;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use http::StatusCode;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use skiff_metrics::Family;
+use skiff_util::metrics::Family;
 
 use super::consumers::{self, ConsumerStats};
 use crate::stats::{AuthenticatedClient, LATENCY_BOUNDS, RecentResponse, RouteCounters, Stats};
@@ -188,10 +188,10 @@ pub(crate) fn render_metrics_page(
         }
         durations.add_buckets(&labels, &LATENCY_BOUNDS, &stats.buckets, stats.seconds);
     }
-    skiff_metrics::page([
+    skiff_util::metrics::page([
         durations,
         consumers::consumer_requests_metric(by_consumer),
-        skiff_panics::metric(),
+        skiff_util::panics::metric(),
         Family::gauge("skiff_gateway_connections", "Open client connections and UDP flows.")
             .with(&[], process.open_connections),
         Family::counter("skiff_gateway_connections_refused_total", "Connections over the limit.")

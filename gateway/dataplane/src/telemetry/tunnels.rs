@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::Mutex;
-use skiff_metrics::Family;
+use skiff_util::metrics::Family;
 
 use super::metrics::route_labels;
 use crate::table::Source;
@@ -50,6 +50,6 @@ impl TunnelMetrics {
                 family.add(&labels, bytes.load(Relaxed));
             }
         }
-        skiff_metrics::page([family])
+        skiff_util::metrics::page([family])
     }
 }

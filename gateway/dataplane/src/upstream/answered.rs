@@ -22,7 +22,7 @@ pub(super) async fn finish_upload_unless_stalled(mut upload: Pin<&mut impl Futur
         if stall.is_elapsed() || upload.as_mut().poll(cx).is_ready() {
             return Poll::Ready(());
         }
-        stall.as_mut().reset(skiff_clock::after(Instant::now(), STALL_LIMIT));
+        stall.as_mut().reset(skiff_util::clock::after(Instant::now(), STALL_LIMIT));
         stall.as_mut().poll(cx)
     })
     .await

@@ -288,7 +288,7 @@ impl ChosenEndpoint {
         if failures >= ejection.consecutive_failures.max(1)
             && states.iter().filter(|state| is_ejected(state, client, now)).count() < max_ejected
         {
-            let ejected_until = Some(skiff_clock::after(now, ejection.duration));
+            let ejected_until = Some(skiff_util::clock::after(now, ejection.duration));
             *health.lock_for_client(client) =
                 EndpointHealth { ejected_until, ..EndpointHealth::default() };
         }

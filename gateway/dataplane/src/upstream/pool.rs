@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use skiff_clock::after;
+use skiff_util::clock::after;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -184,7 +184,7 @@ pub(crate) async fn run_connection_pool_cleanup() {
     loop {
         let next_expiry = POOL.with_borrow_mut(|pool| pool.remove_expired(Instant::now()));
         if next_expiry.is_none() {
-            skiff_malloc::trim();
+            skiff_util::malloc::trim();
         }
         tokio::select! {
             biased;

@@ -169,7 +169,7 @@ impl RetryBudget<'_> {
             debt.hundredths += 100;
             return true;
         }
-        let refilled_at = skiff_clock::after(
+        let refilled_at = skiff_util::clock::after(
             debt.allowance_refilled_at.unwrap_or(now).max(now),
             FREE_RETRY_PERIOD,
         );

@@ -207,7 +207,7 @@ async fn a_panic_fails_one_request() {
     let mut unlucky = route("/", &[echo_backend().await]);
     unlucky.source.name = "unlucky".into();
     let gateway = Gateway::new([unlucky]);
-    skiff_panics::plant(skiff_panics::Work::Connection, "unlucky");
+    skiff_util::panics::plant(skiff_util::panics::Work::Connection, "unlucky");
     assert_eq!(gateway.send_request("GET /").await.status, 500);
     assert_eq!(gateway.send_request("GET /").await.status, 200);
 }

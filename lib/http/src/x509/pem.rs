@@ -52,7 +52,7 @@ pub fn read_blocks(pem: &[u8]) -> Vec<PemBlock> {
             };
             let header_count = body.iter().take_while(|line| line.contains(':')).count();
             let encoded = body[header_count..].concat().replace([' ', '\t'], "");
-            if let Some(der) = skiff_json::base64(&encoded) {
+            if let Some(der) = skiff_text::json::base64(&encoded) {
                 blocks.push(PemBlock {
                     label: label.to_owned(),
                     has_headers: header_count > 0,

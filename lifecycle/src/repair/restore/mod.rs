@@ -12,12 +12,12 @@ mod tests;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use skiff_advice::quote;
 use skiff_apiserver::pki;
 use skiff_apiserver::recovery::{RecoveryKey, TAKE_AWAY_FILE, retired};
-use skiff_files::room::Thresholds;
-use skiff_ip::Family;
 use skiff_store::{Contents, Revision, Snapshot, StoreConfig, StoreError, Write};
+use skiff_util::advice::quote;
+use skiff_util::files::room::Thresholds;
+use skiff_util::ip::Family;
 
 use super::{Master, Outcome, REJOIN_OTHERS_ADVICE, leave, old_data_location_message};
 use crate::access::Plan;

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use skiff_advice::quote;
 use skiff_apiserver::pki;
 use skiff_apiserver::recovery::{self, RecoveryError, RecoveryKey};
 use skiff_store::BackupError;
+use skiff_util::advice::quote;
 
 use crate::disk::former;
 use crate::disk::keys::ClusterKeys;

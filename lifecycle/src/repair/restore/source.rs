@@ -6,13 +6,13 @@
 use std::io::Write as _;
 use std::path::Path;
 
+use crate::backup::Verified;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use skiff_api::cluster_settings::{self, ClusterSettings};
 use skiff_api::untyped::items;
 use skiff_apiserver::recovery::{self, RecoveryKey};
 use skiff_apiserver::{object_keys, pki};
-use skiff_backup::Verified;
 use skiff_store::BackupError;
 use tempfile::TempDir;
 

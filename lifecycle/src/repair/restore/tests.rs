@@ -184,7 +184,7 @@ async fn the_masters_file_keeps_a_revocation_without_a_readable_store() {
     for uses_etcd in [false, true] {
         let dir = cluster_with_revoked_token().await;
         let dir = dir.path();
-        let ca = pki::CertificateAuthority::generate(skiff_clock::now()).unwrap();
+        let ca = pki::CertificateAuthority::generate(skiff_util::clock::now()).unwrap();
         fs::write(dir.join("pki/ca.crt"), &ca.certificate_pem).unwrap();
         fs::write(dir.join("pki/ca.key"), &ca.key_pem).unwrap();
         let ca = pki::CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem).unwrap();

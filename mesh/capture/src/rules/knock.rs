@@ -24,7 +24,7 @@
 //! options or no timestamps.
 
 use ipnet::IpNet;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::{NftScript, RESET, SYN, TABLE};
 

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use crate::{Guarded, Role, Scope};
 

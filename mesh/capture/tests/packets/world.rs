@@ -41,7 +41,7 @@ pub(crate) struct TestNetwork {
 
 /// A network namespace with an application that listens on port 80 for both IPv4 and IPv6.
 pub(crate) struct Host {
-    pub(crate) net: skiff_test_netns::Namespace,
+    pub(crate) net: skiff_test_needs::netns::Namespace,
     application: TcpListener,
 }
 
@@ -136,7 +136,7 @@ fn print_phase(phase: Phase) -> Phase {
 
 impl Host {
     fn new() -> Self {
-        let net = skiff_test_netns::Namespace::new();
+        let net = skiff_test_needs::netns::Namespace::new();
         let application = net.enter(|| TcpListener::bind("[::]:80").unwrap());
         application.set_nonblocking(true).unwrap();
         Self { net, application }

@@ -23,8 +23,8 @@ use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
 use skiff_api::untyped::text;
 use skiff_client::{Api, chain};
-use skiff_clock::WallTimer;
 use skiff_gateway::table::{Certificate, MeshIdentity};
+use skiff_util::clock::WallTimer;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
@@ -225,10 +225,11 @@ impl RenewalTask {
             .as_u64()
             .ok_or("the API server's response does not contain the certificate's lifetime")?;
         let next_renewal =
-            plan_renewal(not_after, Duration::from_secs(lifetime), skiff_clock::now()).ok_or(
-                "the new certificate is not valid now; compare the clocks of this node and the \
+            plan_renewal(not_after, Duration::from_secs(lifetime), skiff_util::clock::now())
+                .ok_or(
+                    "the new certificate is not valid now; compare the clocks of this node and the \
                  masters",
-            )?;
+                )?;
         self.identity.install(certificate, roots)?;
         self.status_tx.send_replace(CertificateStatus { not_after: Some(not_after), error: None });
         debug!(identity = %self.identity.id(), %not_after, "installed a new certificate");

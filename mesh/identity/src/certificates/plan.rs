@@ -18,12 +18,12 @@ pub(super) fn plan_renewal(
     lifetime: Duration,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    let time_left = skiff_clock::left(not_after, now);
+    let time_left = skiff_util::clock::left(not_after, now);
     let has_expired = time_left.as_secs() == 0;
     let is_not_valid_yet = time_left > lifetime.saturating_add(BACKDATE);
     if has_expired || is_not_valid_yet {
         return None;
     }
     let delay = time_left.min(lifetime).mul_f64(rand::random_range(0.4..0.5));
-    Some(skiff_clock::later(now, delay))
+    Some(skiff_util::clock::later(now, delay))
 }

@@ -26,7 +26,7 @@ impl FakeMaster {
         self.signed_keys.lock().push(csr.public_key.der_bytes().to_vec());
         let id = skiff_api::mesh::spiffe_id("shop", "web");
         csr.params.subject_alt_names = vec![SanType::URI(id.try_into().unwrap())];
-        csr.params.not_after = (SystemTime::from(skiff_clock::now()) + 24 * HOUR).into();
+        csr.params.not_after = (SystemTime::from(skiff_util::clock::now()) + 24 * HOUR).into();
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let ca = CertifiedIssuer::self_signed(CertificateParams::default(), key).unwrap();
         let certificate = csr.signed_by(&ca).unwrap().pem();
@@ -82,14 +82,14 @@ async fn an_expired_certificate_is_replaced_when_a_master_returns() {
     let held = store.hold("shop", "web");
     held.issued().await;
     master.is_down.store(true, Relaxed);
-    skiff_clock::move_clock(SignedDuration::from_hours(48));
+    skiff_util::clock::move_clock(SignedDuration::from_hours(48));
     sleep(HOUR / 60).await;
-    assert!(held.not_after().unwrap() < skiff_clock::now());
+    assert!(held.not_after().unwrap() < skiff_util::clock::now());
     assert_eq!(held.error().unwrap(), "the API server does not answer the certificate request");
 
     master.is_down.store(false, Relaxed);
     sleep(REQUEST_TIMEOUT + MAX_RETRY_DELAY).await;
-    assert!(held.not_after().unwrap() > skiff_clock::now());
+    assert!(held.not_after().unwrap() > skiff_util::clock::now());
     assert_eq!(held.error(), None);
 }
 

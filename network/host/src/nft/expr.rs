@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use ipnet::IpNet;
 use serde_json::{Value as Json, json};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 /// This bit in the packet mark identifies the Service connections that must be masqueraded.
 pub const SERVICE_MARK: u32 = 0x4000;

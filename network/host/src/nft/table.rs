@@ -1,7 +1,7 @@
 //! Builds the commands that change one nftables table, in `nft`'s JSON format.
 
 use serde_json::{Value as Json, json};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 /// The point in the kernel's packet path at which an nftables base chain runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use std::io;
 
 use serde_json::Value;
 use skiff_hostnet::nft::objects;
-use skiff_ip::{Cidrs, Family};
+use skiff_util::ip::{Cidrs, Family};
 use tokio::process::Command;
 
 use super::walk::TableSimulator;

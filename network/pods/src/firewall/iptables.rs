@@ -7,7 +7,7 @@
 
 use serde_json::{Value, json};
 use skiff_hostnet::nft::expr::{fib, goto, header, ip, jump, matches, meta, prefix, verdict};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 /// Translates the output of `iptables-save` into one nftables listing for each table. Skips the
 /// `nat` table, which does not drop packets.

@@ -68,7 +68,7 @@ use serde_json::{Value, json};
 use skiff_hostnet::local;
 use skiff_hostnet::nft::expr::{SERVICE_MARK, ip, jump, matches, meta, prefix, verdict};
 use skiff_hostnet::nft::{self, NftError, Table, objects};
-use skiff_ip::{Cidrs, Family};
+use skiff_util::ip::{Cidrs, Family};
 use tokio::process::Command;
 use tokio::sync::Notify;
 

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use serde_json::Value;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 /// The numeric values of the names that rules use for protocols, ICMPv6 types, TCP flags and
 /// conntrack states. As in iptables, conntrack's states and its `dnat` status share one bit mask.

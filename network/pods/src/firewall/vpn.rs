@@ -225,7 +225,7 @@ fn str_or_empty(value: &Value) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use skiff_ip::Family;
+    use skiff_util::ip::Family;
 
     use super::super::iptables;
     use super::output_chains_blocking_non_vpn_traffic;

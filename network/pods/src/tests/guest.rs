@@ -2,8 +2,8 @@
 //! routes overlap the pod range.
 
 use skiff_hostnet::survey;
+use skiff_test_needs::netns::echo;
 use skiff_test_needs::scaled;
-use skiff_test_netns::echo;
 
 use super::*;
 

@@ -15,8 +15,8 @@ use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher::Event;
 use skiff_client::Reflector;
+use skiff_test_needs::netns::Namespace;
 use skiff_test_needs::scaled;
-use skiff_test_netns::Namespace;
 use tokio_util::sync::CancellationToken;
 
 use crate::nodes::NodeCache;

@@ -14,8 +14,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use self::harness::*;
+use skiff_test_needs::netns::Namespace;
 use skiff_test_needs::{ROOT, scaled, skipped};
-use skiff_test_netns::Namespace;
 
 use super::*;
 

@@ -21,7 +21,7 @@
 //! Left out: marking allowed connections in conntrack. That would be slower for new connections,
 //! and other software could no longer use the conntrack mark.
 
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::TABLE;
 use crate::policy::Protocol;

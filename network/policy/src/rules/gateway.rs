@@ -22,7 +22,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 /// The chain of `base.nft` that gets the rules from [`plan_jumps_by_address`].
 pub(super) const REDIRECTED_CHAIN: &str = "redirected-gateway";

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use crate::policy::PodGroup;
 use crate::view::{View, ViewChanges};

@@ -35,7 +35,7 @@ use std::net::IpAddr;
 
 use sha2::{Digest, Sha256};
 use skiff_hostnet::local::loopback;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use crate::explain::{Connection, Verdict};
 use crate::name::Name;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use serde_json::json;
 use skiff_hostnet::nft;
-use skiff_ip::Family;
 use skiff_policy::{Kind, Table, View};
 use skiff_test_needs::{ROOT, scaled, skipped};
+use skiff_util::ip::Family;
 
 use crate::generate::NODES;
 use crate::network::{Namespace, host_addresses, test_node};

@@ -61,7 +61,7 @@ impl ObjectReader for FakeReader {
 /// Returns a cluster with the objects in the YAML list `manifests`, as a user sees it who may not
 /// list the `hidden_resources`. An object may have its name in the field `name`.
 fn cluster_of(manifests: &str, hidden_resources: &'static [&'static str]) -> Cluster {
-    let list = skiff_yaml::read(manifests).expect(manifests);
+    let list = skiff_text::yaml::read(manifests).expect(manifests);
     let mut objects = list.as_array().unwrap().clone();
     let mut visible_kinds = Kind::ALL.to_vec();
     visible_kinds.retain(|kind| !hidden_resources.contains(&kind.plural()));

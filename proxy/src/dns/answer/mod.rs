@@ -24,7 +24,7 @@ use std::net::IpAddr;
 
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use skiff_ip::Cidrs;
+use skiff_util::ip::Cidrs;
 
 use crate::view::{Endpoint, Entry, ObjectName, Protocol, Service, View};
 

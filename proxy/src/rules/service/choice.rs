@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
 
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::NodeContext;
 use crate::rules::shared::Span;

@@ -22,7 +22,7 @@ mod sources;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::shared::Target;
 use super::{Element, Fragment, Key, MapName, Value, reserved};

@@ -27,7 +27,7 @@
 
 use skiff_hostnet::local_sets::is_local;
 use skiff_hostnet::nft::expr::{comes_from, matches, meta, verdict};
-use skiff_ip::Family;
+use skiff_util::ip::Family;
 
 use super::NodeContext;
 use crate::rules::expr::mark_connection;

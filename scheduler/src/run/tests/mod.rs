@@ -347,7 +347,7 @@ async fn replicas_that_cause_a_panic_are_left_out_for_a_while() {
         Ok(pods.map(|(name, _)| scheduler.node_of(name).is_some()))
     }
     for panic_location in ["Pod default/bug-1", "placement of Pod default/bug-1"] {
-        skiff_panics::plant(Work::Scheduling, panic_location);
+        skiff_util::panics::plant(Work::Scheduling, panic_location);
         let mut quarantine = ObjectsIgnoredAfterPanic::default();
         let Err(CacheRebuildReason::PanicOnObject(subject)) =
             placed_after_rebuild(&quarantine).await
@@ -360,7 +360,7 @@ async fn replicas_that_cause_a_panic_are_left_out_for_a_while() {
             [false, false, true],
             "{panic_location}"
         );
-        skiff_clock::sleep_until(quarantine.next_object_retry_time()).await;
+        skiff_util::clock::sleep_until(quarantine.next_object_retry_time()).await;
         quarantine.stop_ignoring_objects_after_backoff();
         assert_eq!(placed_after_rebuild(&quarantine).await.unwrap(), [true; 3], "{panic_location}");
     }

@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
-use skiff_files::progress::size;
+use skiff_util::files::progress::size;
 
 use super::super::header::ArchiveMember;
 use super::super::pack::TarArchiveWriter;

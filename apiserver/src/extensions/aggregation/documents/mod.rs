@@ -281,7 +281,7 @@ impl Aggregation {
         let mut cache = self.document_cache.0.lock();
         // Cache a failure only briefly, for the other requests that arrive at about the same time.
         let lifetime = if document.is_some() { CACHE_LIFETIME } else { Duration::from_secs(2) };
-        cache.insert(key, (skiff_clock::after(now, lifetime), document.clone()));
+        cache.insert(key, (skiff_util::clock::after(now, lifetime), document.clone()));
         document
     }
 
@@ -316,7 +316,7 @@ async fn rewrite_json_response(
     change: impl AsyncFnOnce(&mut Value),
 ) -> Result<Response<Body>, ApiError> {
     let (mut parts, body) = local_response.into_parts();
-    let mut value = skiff_json::read(&read_whole_body(body).await?).map_err(internal)?;
+    let mut value = skiff_text::json::read(&read_whole_body(body).await?).map_err(internal)?;
     change(&mut value).await;
     parts.headers.remove(header::CONTENT_LENGTH);
     let bytes = Bytes::from(value.to_string() + "\n");

@@ -161,7 +161,7 @@ fn stopped_master_finding(dir: &Path) -> Option<Finding> {
     if install::master_setting("backups").is_some_and(|value| value == "false") {
         return None;
     }
-    let default_dir = dir.join(skiff_files::data_dir::BACKUPS_DIR).display().to_string();
+    let default_dir = dir.join(skiff_util::files::data_dir::BACKUPS_DIR).display().to_string();
     let backups = install::master_setting("backup-dir").unwrap_or(default_dir);
     let files = std::fs::read_dir(&backups).into_iter().flatten().flatten().map(|file| file.path());
     let newest = files

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use skiff_agent::config::thresholds::{Bounds, Signal};
-use skiff_files::progress::size;
+use skiff_util::files::progress::size;
 
 use super::finding::Finding;
 

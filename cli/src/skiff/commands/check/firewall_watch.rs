@@ -10,8 +10,8 @@ use kube::api::ListParams;
 use skiff_agent::cluster_settings;
 use skiff_api::node::HOLLOW;
 use skiff_client::{Api, machine_problems};
-use skiff_ip::{Cidrs, Ips};
 use skiff_pod_network::firewall::left_alone;
+use skiff_util::ip::{Cidrs, Ips};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::finding::{Finding, Level};
@@ -44,13 +44,13 @@ impl FirewallWatch {
     /// the agent meets rules that it does not change itself. This function never returns.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let mut reports = Reports::default();
-        let mut next_regular_check = skiff_clock::after(Instant::now(), FIRST_CHECK_DELAY);
+        let mut next_regular_check = skiff_util::clock::after(Instant::now(), FIRST_CHECK_DELAY);
         loop {
             let has_unmanaged_rules = timeout_at(next_regular_check, left_alone()).await.is_ok();
             let now = Instant::now();
             let is_regular = next_regular_check <= now;
             if is_regular {
-                next_regular_check = skiff_clock::after(now, REGULAR_CHECK_INTERVAL);
+                next_regular_check = skiff_util::clock::after(now, REGULAR_CHECK_INTERVAL);
             }
 
             let finding = self.check().await;

@@ -93,7 +93,7 @@ pub(super) fn check_machine_requirements(machine: &ObservedMachineState) -> Vec<
         findings.push(Finding::warning(
             "user",
             "not root: the firewall is not checked",
-            skiff_advice::repeat_with_sudo(&[]),
+            skiff_util::advice::repeat_with_sudo(&[]),
         ));
     }
     if machine.is_node && !machine.is_skiff_running {
@@ -142,7 +142,7 @@ fn check_kernel(machine: &ObservedMachineState) -> Finding {
     match &machine.missing_modules {
         _ if !machine.is_root => {
             let message = format!("Linux {version}; only root can test the kernel's features");
-            Finding::warning("kernel", message, skiff_advice::repeat_with_sudo(&[]))
+            Finding::warning("kernel", message, skiff_util::advice::repeat_with_sudo(&[]))
         }
         _ if !machine.has_nft => {
             let fix = format!("{} nftables", machine.installer);

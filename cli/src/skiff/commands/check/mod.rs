@@ -38,9 +38,9 @@ use skiff_apiserver::members::Group;
 use skiff_client::Api;
 use skiff_hostnet::local;
 use skiff_hostnet::survey::Used;
-use skiff_ip::{Cidrs, Family, Ips};
 use skiff_lifecycle::ranges::Ranges;
 use skiff_pod_network::{features, internal_ips};
+use skiff_util::ip::{Cidrs, Family, Ips};
 use tokio::time::timeout;
 
 use super::{agent, member};
@@ -151,8 +151,8 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     match args.output {
         Some(_) => println!("{:#}", serde_json::json!({"findings": findings})),
         None => {
-            print!("{}", skiff_advice::complete(&finding::format_table(&findings)));
-            if skiff_advice::sudo_user().is_some()
+            print!("{}", skiff_util::advice::complete(&finding::format_table(&findings)));
+            if skiff_util::advice::sudo_user().is_some()
                 && findings.iter().any(|finding| finding.cure.is_some())
             {
                 eprintln!(

@@ -16,10 +16,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use skiff_advice::{DATA_DIR, quote};
 use skiff_apiserver::master_reports::{Backups, Report, SavedVolume};
-use skiff_backup::copies::{self, FoundCopy};
-use skiff_files::progress::size;
+use skiff_lifecycle::backup::copies::{self, FoundCopy};
+use skiff_util::advice::{DATA_DIR, quote};
+use skiff_util::files::progress::size;
 use tokio::sync::oneshot;
 
 use crate::skiff::access;
@@ -155,7 +155,7 @@ async fn find_larger_copy(
         if older.other_master.is_none()
             && older.time <= time
             && let Some(larger) =
-                copy.find_larger_copy(&older.path, skiff_clock::elapsed(older.time, time))
+                copy.find_larger_copy(&older.path, skiff_util::clock::elapsed(older.time, time))
             && is_undamaged(&older.path, &larger).await
         {
             return Some(LargerCopy {

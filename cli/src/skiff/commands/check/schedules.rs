@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
 use skiff_api::volume::{BACKUP, home, is_excluded_from_backups};
 use skiff_apiserver::master_reports::{Backups, Report};
-use skiff_backup::volumes;
+use skiff_lifecycle::backup::volumes;
 
 use super::finding::Finding;
 use crate::skiff::certificates::format_time_between;

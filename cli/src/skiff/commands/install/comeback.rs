@@ -5,9 +5,9 @@
 //! member rejoin`.
 
 use anyhow::Context;
-use skiff_ip::Ips;
 use skiff_lifecycle::disk;
 use skiff_lifecycle::repair::{self, Master, Outcome, Rejoin};
+use skiff_util::ip::Ips;
 
 use super::service::Service;
 use super::{InstalledService, installed_data_dir};

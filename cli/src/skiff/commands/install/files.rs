@@ -17,7 +17,7 @@ use clap::CommandFactory;
 use clap_complete::Shell;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use skiff_files::Access;
+use skiff_util::files::Access;
 
 use super::service::Service;
 use crate::skiff::files::none_if_not_found;
@@ -120,12 +120,14 @@ impl InstalledFile {
         dir.lock()?;
         let temporary = path.with_extension("new");
         let program = match &self.content {
-            FileContent::Data(data) => return skiff_files::replace(path, data, Access::Public),
+            FileContent::Data(data) => {
+                return skiff_util::files::replace(path, data, Access::Public);
+            }
             FileContent::Link(to) => {
                 // An interrupted installation may have left the temporary file behind.
                 let _ = fs::remove_file(&temporary);
                 std::os::unix::fs::symlink(to, &temporary)?;
-                return skiff_files::rename(&temporary, path);
+                return skiff_util::files::rename(&temporary, path);
             }
             FileContent::Program(program) => program,
         };
@@ -134,7 +136,7 @@ impl InstalledFile {
         let copy = fs::File::options().write(true).open(&temporary)?;
         copy.set_modified(fs::metadata(program)?.modified()?)?;
         copy.sync_all()?;
-        skiff_files::rename(&temporary, path)
+        skiff_util::files::rename(&temporary, path)
     }
 }
 
@@ -224,7 +226,7 @@ fn write_list_of_installed_paths(files: &[InstalledFile], dir: &Path) -> anyhow:
     let text: String = paths.iter().map(|path| format!("{}\n", path.display())).collect();
     let write = || {
         fs::create_dir_all(record.parent().unwrap_or(dir))?;
-        skiff_files::replace(&record, text.as_bytes(), Access::Public)
+        skiff_util::files::replace(&record, text.as_bytes(), Access::Public)
     };
     write().with_context(|| format!("cannot write {}", record.display()))
 }
@@ -277,9 +279,11 @@ pub(super) fn write_or_remove_service_file(
     let dir = path.parent().unwrap_or(Path::new("/"));
     let changed = match text {
         Some(text) => fs::create_dir_all(dir)
-            .and_then(|()| skiff_files::ensure(path, text.as_bytes(), access)),
+            .and_then(|()| skiff_util::files::ensure(path, text.as_bytes(), access)),
         None if !path.exists() => Ok(()),
-        None => fs::remove_file(path).and_then(|()| skiff_files::data_dir::remove_if_empty(dir)),
+        None => {
+            fs::remove_file(path).and_then(|()| skiff_util::files::data_dir::remove_if_empty(dir))
+        }
     };
     changed.with_context(|| format!("cannot change {}", path.display()))
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use skiff_files::Access;
+use skiff_util::files::Access;
 
 use super::service::Service;
 use super::{files, installed_data_dir, read_settings, settings, systemd};
@@ -28,7 +28,7 @@ impl InstalledService {
     /// first.
     pub(crate) fn all_services_with_data_dir(dir: &Path) -> impl Iterator<Item = Self> {
         let is_same = move |service_dir: &Path| {
-            service_dir == dir || skiff_files::is_same_place(service_dir, dir)
+            service_dir == dir || skiff_util::files::is_same_place(service_dir, dir)
         };
         let uses_dir = move |service: &Service| {
             systemd::is_running()
@@ -114,7 +114,7 @@ impl InstalledService {
     pub(crate) async fn start(self, limit: Duration) -> anyhow::Result<()> {
         for step in systemd::plan_steps(true, false, systemd::read_unit_state(self.0).await?) {
             let done = systemd::apply_step(self.0, step, limit).await?;
-            println!("skiff: {}", skiff_advice::complete(&done));
+            println!("skiff: {}", skiff_util::advice::complete(&done));
         }
         Ok(())
     }

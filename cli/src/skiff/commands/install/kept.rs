@@ -8,8 +8,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use skiff_files::{Access, is_same_place};
 use skiff_lifecycle::disk;
+use skiff_util::files::{Access, is_same_place};
 
 use super::service::Service;
 use super::{files, settings};
@@ -100,7 +100,7 @@ fn check_new_cluster_against(record: &str, data_dir: &Path) -> anyhow::Result<()
         return Ok(());
     }
     let claims = skiff_agent::volume::claims::on_disk(data_dir);
-    let flag = skiff_advice::DATA_DIR.with(data_dir);
+    let flag = skiff_util::advice::DATA_DIR.with(data_dir);
     ensure!(
         claims.is_empty(),
         "{kept_dir} belongs to a node of an existing cluster, and has the volumes of {}, which a \

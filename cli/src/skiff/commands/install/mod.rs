@@ -24,8 +24,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use clap::CommandFactory;
-use skiff_files::Access;
 use skiff_lifecycle::{disk, join};
+use skiff_util::files::Access;
 
 use crate::skiff::args::backups::SWITCH_VARIABLE;
 use crate::skiff::args::{Cli, DATA_DIR, InstallArgs, ServiceCommand};
@@ -77,7 +77,7 @@ pub(crate) async fn install(args: InstallArgs) -> anyhow::Result<()> {
         println!("skiff: nothing to change");
     }
     if wanted.is_none() {
-        let skiff = skiff_advice::as_root(&active_prefix.join("bin/skiff"));
+        let skiff = skiff_util::advice::as_root(&active_prefix.join("bin/skiff"));
         let at_boot = format!(", or at every boot with `{skiff} install up`");
         let at_boot = if systemd::is_running() { at_boot.as_str() } else { "" };
         println!("skiff: start a cluster with `{skiff} up`{at_boot}");
@@ -109,7 +109,7 @@ pub(crate) fn check_service_for_restore(command: &str, data_dir: &Path) -> anyho
     let wanted = if command == "up" { Service::Up } else { Service::Server };
     check_machine_allows_service(wanted, true)?;
     if let Some(other) = master_dir().filter(|installed_dir| {
-        installed_dir != data_dir && !skiff_files::is_same_place(installed_dir, data_dir)
+        installed_dir != data_dir && !skiff_util::files::is_same_place(installed_dir, data_dir)
     }) {
         bail!(
             "this machine's service uses the data directory {}, but the restore would use a \
@@ -476,7 +476,9 @@ async fn ensure_running(service: Service, is_wanted: bool, changed: bool) -> any
     for step in &steps {
         println!(
             "skiff: {}",
-            skiff_advice::complete(&systemd::apply_step(service, *step, START_TIMEOUT).await?)
+            skiff_util::advice::complete(
+                &systemd::apply_step(service, *step, START_TIMEOUT).await?
+            )
         );
     }
     Ok(!steps.is_empty())
@@ -494,15 +496,15 @@ async fn ensure_mounts(service: Service) -> anyhow::Result<()> {
 /// `/usr/local` to those of a package.
 async fn warn_if_service_runs_other_binary(service: Service, active_prefix: &Path) {
     let Some(other) = systemd::binary_prefix_of(service).await else { return };
-    if !skiff_files::is_same_place(&other, active_prefix) {
+    if !skiff_util::files::is_same_place(&other, active_prefix) {
         let unit = service.unit_name();
-        let quoted = skiff_advice::quote(&other);
+        let quoted = skiff_util::advice::quote(&other);
         let other = other.display();
         let fix = match active_prefix == Path::new(PACKAGE_PREFIX) {
             true => format!(
                 "`{} uninstall --prefix {quoted} --keep-data` hands the service over to the \
                  package",
-                skiff_advice::as_root(&active_prefix.join("bin/skiff"))
+                skiff_util::advice::as_root(&active_prefix.join("bin/skiff"))
             ),
             false => {
                 format!("`skiff install --prefix {LOCAL_PREFIX}` makes the service run this copy")

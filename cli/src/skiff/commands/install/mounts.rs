@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use skiff_files::Access;
+use skiff_util::files::Access;
 
 use super::files::write_or_remove_service_file;
 use super::service::Service;

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use skiff_apiserver::pki::kubeconfig;
-use skiff_files::Access;
+use skiff_util::files::Access;
 
 use super::service::Service;
 use super::{
@@ -69,5 +69,5 @@ pub(super) async fn undo_join(service: Service, data_dir: &Path) -> anyhow::Resu
     if admin.exists() {
         down::keep_kubeconfig_of_other_clusters(data_dir)?;
     }
-    Ok(skiff_files::remove_tree(&admin)?)
+    Ok(skiff_util::files::remove_tree(&admin)?)
 }

@@ -13,7 +13,7 @@
 use std::path::Path;
 
 use clap::CommandFactory;
-use skiff_files::{Access, is_same_place};
+use skiff_util::files::{Access, is_same_place};
 
 use super::super::down;
 use super::kept::{self, ServiceData};
@@ -89,7 +89,7 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
             }
         }
         None => {
-            let remove = skiff_advice::complete("`apt remove skiff`");
+            let remove = skiff_util::advice::complete("`apt remove skiff`");
             println!(
                 "skiff: the programs belong to a package; remove it with a command such as \
                  {remove}"
@@ -140,7 +140,7 @@ impl KeptDir {
         let Self { data_dir, start_command } = self;
         let first = if has_program { "" } else { "with another copy of Skiff, " };
         let skiff = crate::advice::command_to_run_skiff_as_root();
-        let flag = skiff_advice::DATA_DIR.with(Path::new(data_dir));
+        let flag = skiff_util::advice::DATA_DIR.with(Path::new(data_dir));
         println!(
             "skiff: {data_dir} remains; {first}`{skiff} {start_command}{flag}` uses it again, and \
              `{skiff} down --purge{flag}` erases it, with its volumes and backups"
@@ -203,7 +203,7 @@ fn install_command(service: Service, text: &str) -> String {
 
     let mut words = vec!["install".to_owned(), service.command().to_owned()];
     let arguments = flags_to_arguments(service.command(), &flags);
-    words.extend(arguments.iter().map(skiff_advice::quote));
+    words.extend(arguments.iter().map(skiff_util::advice::quote));
     words.join(" ")
 }
 
@@ -212,7 +212,7 @@ async fn purge(data: &ServiceData) -> anyhow::Result<()> {
     let data_dir = Path::new(&data.data_dir);
     let had_data = preflight::is_data_dir(data_dir);
     down::run_without_summary(down_args(data, true), false).await?;
-    if had_data && !skiff_files::data_dir::holds_store(data_dir) {
+    if had_data && !skiff_util::files::data_dir::holds_store(data_dir) {
         println!("skiff: erased {}, with the cluster's data, volumes and backups", data.data_dir);
     }
     Ok(())

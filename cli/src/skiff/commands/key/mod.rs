@@ -11,11 +11,11 @@ use anyhow::{Context, bail, ensure};
 use clap::{Parser, Subcommand};
 use http::Method;
 use kube::Client;
-use skiff_advice::quote;
 use skiff_apiserver::key_rotation::{KeyStatus, PATH};
 use skiff_apiserver::pki;
 use skiff_apiserver::recovery::{self, KEY_FILE, RecoveryError, RecoveryKey};
 use skiff_lifecycle::disk::recovery_key::is_retired;
+use skiff_util::advice::quote;
 
 use crate::skiff::access;
 use crate::skiff::args::MasterArgs;
@@ -103,8 +103,9 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
         true => (read_existing_recovery_key(file, &keys)?, "read"),
         false => {
             let path = std::path::absolute(file)?;
-            let is_in =
-                |dir| path.parent().is_some_and(|parent| skiff_files::is_same_place(parent, dir));
+            let is_in = |dir| {
+                path.parent().is_some_and(|parent| skiff_util::files::is_same_place(parent, dir))
+            };
             ensure!(
                 !(path.ends_with(KEY_FILE) && masters.iter().any(|dir| is_in(dir))),
                 "{shown} is the master's own copy of the key, which a purge erases; name \
@@ -234,7 +235,7 @@ fn keep_key_if_file_was_moved(masters: &[PathBuf], file: &Path) -> anyhow::Resul
     println!("skiff: kept the recovery key {}, because {reason}", key.id());
     let advice =
         format!("no key was created in {shown}; if the key is lost or has leaked, run {replace}");
-    eprintln!("skiff: {}", skiff_advice::complete(&advice));
+    eprintln!("skiff: {}", skiff_util::advice::complete(&advice));
     Ok(true)
 }
 
@@ -244,7 +245,7 @@ fn read_existing_recovery_key(file: &Path, keys: &Path) -> anyhow::Result<Recove
     const ADVICE: &str = "for a new recovery key, name a file that does not exist";
     let shown = file.display();
     ensure!(
-        !skiff_files::output::is_stdout(file),
+        !skiff_util::files::output::is_stdout(file),
         "{shown} is this command's standard output; {ADVICE}"
     );
     let key = match RecoveryKey::read(file) {

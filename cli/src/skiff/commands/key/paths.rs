@@ -16,8 +16,8 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use skiff_apiserver::recovery::RecoveryKey;
-use skiff_files::Access;
 use skiff_lifecycle::disk::recovery_key::PATHS_FILE;
+use skiff_util::files::Access;
 
 /// The maximum number of key file paths that a master remembers. Each run of `skiff key recovery`
 /// adds up to three spellings of one path.
@@ -75,7 +75,7 @@ impl Paths {
         record.paths.drain(..record.paths.len().saturating_sub(MAX_PATHS));
 
         let path = data_dir.join(PATHS_FILE);
-        skiff_files::ensure(&path, &serde_json::to_vec_pretty(&record)?, Access::Private)
+        skiff_util::files::ensure(&path, &serde_json::to_vec_pretty(&record)?, Access::Private)
             .with_context(|| format!("cannot write {}", path.display()))
     }
 }

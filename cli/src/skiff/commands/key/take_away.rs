@@ -34,7 +34,7 @@ pub(super) fn remove_files(
 ) -> anyhow::Result<()> {
     for file in masters.iter().filter_map(|master| file_to_take_away(master)) {
         let has_key = RecoveryKey::read(&file).is_ok_and(|waiting| waiting == *key);
-        if has_key && !skiff_files::is_same_place(&file, copy) {
+        if has_key && !skiff_util::files::is_same_place(&file, copy) {
             std::fs::remove_file(&file)
                 .with_context(|| format!("cannot remove {}", file.display()))?;
         }

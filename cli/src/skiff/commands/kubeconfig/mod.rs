@@ -91,7 +91,7 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     let ca = access::read_ca(&keys)?;
     let url = server.to_string();
     let revocations = access::known_revocations(&dir, &ca)?;
-    let identity = ca.issue_after(&pki::admin_leaf(), skiff_clock::now(), &revocations)?;
+    let identity = ca.issue_after(&pki::admin_leaf(), skiff_util::clock::now(), &revocations)?;
     let entries = Entries {
         server: url.trim_end_matches('/'),
         // `tls-server-name` tells a client which name to expect in the master's certificate. Set it
@@ -107,7 +107,7 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     match &args.user {
         Some(name) => merge_for_local_user(name, &entries)?,
         None => {
-            let text = skiff_yaml::write_config(&entries.merge(&Value::Null)?)?;
+            let text = skiff_text::yaml::write_config(&entries.merge(&Value::Null)?)?;
             print_privately(&text)?;
         }
     }
@@ -119,7 +119,7 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
         expires.strftime("%F")
     );
     let advice = "# If you lose this kubeconfig, run `skiff kubeconfig revoke --admins`.";
-    eprintln!("{}", skiff_advice::complete(advice));
+    eprintln!("{}", skiff_util::advice::complete(advice));
     Ok(())
 }
 
@@ -187,7 +187,7 @@ fn merge_for_local_user(name: &str, entries: &Entries<'_>) -> anyhow::Result<()>
             .with_context(|| {
                 format!(
                     "cannot act as {name}; run `{}`",
-                    skiff_advice::repeat_with_sudo(&["KUBECONFIG"])
+                    skiff_util::advice::repeat_with_sudo(&["KUBECONFIG"])
                 )
             })?;
     }

@@ -36,7 +36,7 @@ pub(super) fn find_path_conflicts(
     }
     let mut input = Input::default();
     input.objects = objects;
-    input.now = skiff_clock::now().as_second();
+    input.now = skiff_util::clock::now().as_second();
     let conflicts =
         check(&input).findings.into_iter().filter(|finding| finding.reason == PATH_CONFLICT_REASON);
     conflicts.map(|finding| (finding.object, finding.message)).collect()

@@ -119,7 +119,8 @@ pub(super) async fn export(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
             .filter_map(to_portable_manifest)
             .collect();
         if !objects.is_empty() {
-            let documents = objects.iter().map(skiff_yaml::write).collect::<Result<Vec<_>, _>>()?;
+            let documents =
+                objects.iter().map(skiff_text::yaml::write).collect::<Result<Vec<_>, _>>()?;
             let name = path.rsplit('/').next().unwrap_or_default();
             files.push((format!("manifests/{number:04}-{name}.yaml"), documents.join("---\n")));
         }

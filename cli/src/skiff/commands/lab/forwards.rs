@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     fn yaml(text: &str) -> Value {
-        skiff_yaml::read(text).unwrap()
+        skiff_text::yaml::read(text).unwrap()
     }
 
     fn urls_of(forwards: &[PortForward]) -> String {

@@ -97,7 +97,8 @@ fn should_set_kubeconfig(lab: &Lab) -> bool {
 /// port of the host, which a machine cannot reach.
 fn is_admin_kubeconfig(lab: &Lab, value: &OsStr) -> bool {
     let admin_kubeconfig = lab.kubeconfig();
-    value == admin_kubeconfig || skiff_files::is_same_place(Path::new(value), &admin_kubeconfig)
+    value == admin_kubeconfig
+        || skiff_util::files::is_same_place(Path::new(value), &admin_kubeconfig)
 }
 
 /// Whether a kubeconfig has the address of one of the lab's machines as a server. The user has

@@ -117,7 +117,7 @@ pub(super) fn write_admin_kubeconfig(
     let admin = access::read_admin_credentials(&lab.plan.dir)?;
     let server = server.unwrap_or(&admin.server);
     let text = render(server, &admin.ca_pem, ADMIN, &admin.identity)?;
-    skiff_files::ensure(path, text.as_bytes(), skiff_files::Access::Private)
+    skiff_util::files::ensure(path, text.as_bytes(), skiff_util::files::Access::Private)
         .with_context(|| format!("cannot write {}", path.display()))
 }
 

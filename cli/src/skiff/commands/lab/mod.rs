@@ -57,7 +57,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         std::env::current_exe().context("cannot find the path of the running skiff binary")?;
     let (command, flags) = matches.subcommand().context("no command given")?;
     if command == "up" {
-        skiff_files::trusted::create_dir(dir)
+        skiff_util::files::trusted::create_dir(dir)
             .with_context(|| format!("cannot use the directory {}", dir.display()))?;
     }
     let is_exclusive = EXCLUSIVE_COMMANDS.contains(&command) && dir.is_dir();
@@ -223,7 +223,8 @@ async fn run_more_command(
 
 async fn tear_down_node(lab: &Lab, node: &Machine) -> anyhow::Result<()> {
     let node_namespace = skiff_lab::netns::path(&node.namespace);
-    let is_inside = skiff_files::is_same_place(&node_namespace, Path::new("/proc/self/ns/net"));
+    let is_inside =
+        skiff_util::files::is_same_place(&node_namespace, Path::new("/proc/self/ns/net"));
     anyhow::ensure!(is_inside, "this command must run in {}'s own network namespace", node.name);
     let data_dir = lab.plan.data_dir(node);
     let docker_socket = lab.plan.docker_socket(node);

@@ -78,7 +78,7 @@ pub(super) async fn close(lab: &Lab) -> anyhow::Result<()> {
         // its saved list of ports. Do not send it a request, because another lab may use its port
         // by now.
         let file = lab.plan.dir.join(front::PORTS_FILE);
-        return skiff_files::remove_tree(&file)
+        return skiff_util::files::remove_tree(&file)
             .with_context(|| format!("cannot remove {}", file.display()));
     }
     front::ensure_running(lab).await?.send_request(&Request::Close).await.map(drop)
@@ -248,7 +248,7 @@ async fn open_dashboard(lab: &Lab, args: &OpenArgs) -> anyhow::Result<()> {
     masters::close_dashboard_if_outdated(lab)?;
     if process::running(&pid_file).is_none() || args.port.is_some() || args.namespace.is_some() {
         lab.stop_on_host("dashboard")?;
-        skiff_files::replace(&log, b"", skiff_files::Access::Private)?;
+        skiff_util::files::replace(&log, b"", skiff_util::files::Access::Private)?;
         let mut command = masters::admin_skiffctl_command(lab)?;
         command.args(["dashboard", "--url", "--port", &args.port.unwrap_or(0).to_string()]);
         command.args(args.namespace.iter().map(|namespace| format!("--namespace={namespace}")));

@@ -99,7 +99,7 @@ async fn resume_machines_and_containers(lab: &Lab) -> anyhow::Result<()> {
     let unpaused = set_containers_paused(lab, false).await;
     lab.plan.machines.iter().rev().try_for_each(|machine| lab.set_frozen(machine, false))?;
     unpaused?;
-    Ok(skiff_files::remove_tree(&lab.plan.dir.join(FROZEN_MARKER_FILE))?)
+    Ok(skiff_util::files::remove_tree(&lab.plan.dir.join(FROZEN_MARKER_FILE))?)
 }
 
 /// Pauses or unpauses the containers on all nodes. This is needed only if the lab has volumes. All

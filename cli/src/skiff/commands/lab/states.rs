@@ -87,7 +87,7 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     let access = prepare_restored_stores(lab, &later)
         .context("cannot prepare the saved stores of the masters for the restart")?;
     for line in access.report_revoked(&lab.plan.dir) {
-        eprintln!("skiff: {}", skiff_advice::complete(&line));
+        eprintln!("skiff: {}", skiff_util::advice::complete(&line));
     }
     lab.ensure_network()?;
     lab.heal()?;

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use kube::Client;
-use skiff_advice::quote;
 use skiff_apiserver::join::{self, Purpose};
 use skiff_apiserver::pki::merge::{Entries, Login};
 use skiff_lab::{Lab, LabError, Machine, Role, Size};
 use skiff_lifecycle::ranges::Ranges;
+use skiff_util::advice::quote;
 use tokio::time::timeout;
 
 use super::faults::join_machine_names;
@@ -114,9 +114,9 @@ fn kubeconfig_advice(lab: &Lab) -> String {
         return String::new();
     }
     let export = format!("`export KUBECONFIG={}`", quote(&file));
-    match skiff_advice::sudo_user() {
+    match skiff_util::advice::sudo_user() {
         Some(user) => {
-            let skiff = skiff_advice::as_root(&skiff_advice::program("skiff"));
+            let skiff = skiff_util::advice::as_root(&skiff_util::advice::program("skiff"));
             let flags = format!("--user {} --data-dir {}", quote(user), quote(&lab.plan.dir));
             format!("; to use it, run `{skiff} kubeconfig {flags}`, or as root {export}")
         }

@@ -12,7 +12,7 @@ use kube::core::{GroupVersion, Resource};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Map, Value, json};
 use skiff_client::Api;
-use skiff_files::progress::size;
+use skiff_util::files::progress::size;
 
 use super::grants::{AllRoleBindings, UserInRoleBindings};
 use super::objects::{self, ACCOUNTS, LABEL, LISTED_QUOTA_RESOURCES, OBJECT_NAME};

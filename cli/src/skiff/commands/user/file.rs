@@ -45,9 +45,9 @@ impl<'a> UserKubeconfig<'a> {
         if is_ours || self.path.symlink_metadata().is_err() {
             return Ok(());
         }
-        let now = skiff_clock::now().as_millisecond();
+        let now = skiff_util::clock::now().as_millisecond();
         let new_path = self.path.with_extension(format!("kubeconfig.kept-{now}"));
-        skiff_files::rename(&self.path, &new_path)?;
+        skiff_util::files::rename(&self.path, &new_path)?;
         eprintln!(
             "skiff: a kubeconfig with this name already existed; the earlier file is not for \
              this cluster, and is now {}",

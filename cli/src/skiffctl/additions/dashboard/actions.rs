@@ -55,7 +55,7 @@ pub(super) async fn run_dashboard_command(
         Action::Save { original, text, accepted } => {
             let session = base_session.new_session_with_same_client("", DryRun::None);
             let original =
-                resolve_kind_and_namespace(&session, skiff_yaml::read(&original)?).await?;
+                resolve_kind_and_namespace(&session, skiff_text::yaml::read(&original)?).await?;
             let accepted = accepted.unwrap_or_default();
             let saved = save::save_edited_object(&session, &original, &text, &accepted).await;
             saved.map_err(|error| match manifest::parse_with_origins(&text).as_deref() {

@@ -109,8 +109,8 @@ fn text_field<'a>(object: &'a Value, name: &str) -> &'a str {
 
 /// Parses the manifests, and moves the objects that other objects may need to the front.
 fn parse_in_order_of_creation(text: &str) -> anyhow::Result<Vec<Manifest>> {
-    let text = skiff_yaml::decode(text.as_bytes())?;
-    skiff_yaml::reject_repeated_keys(&text)?;
+    let text = skiff_text::yaml::decode(text.as_bytes())?;
+    skiff_text::yaml::reject_repeated_keys(&text)?;
     let mut manifests = manifest::parse_with_origins(&text)?;
     manifests.sort_by_key(|manifest| !is_prerequisite(&manifest.object));
     Ok(manifests)

@@ -28,7 +28,7 @@ pub(super) async fn save_edited_object(
     let query = format!("?fieldManager={FIELD_MANAGER}&fieldValidation=Strict");
     match write::try_save_edit(session, original, None, &edited, &query, accepted).await? {
         EditOutcome::Saved { object, changed } => {
-            let text = skiff_yaml::write(&object)?;
+            let text = skiff_text::yaml::write(&object)?;
             Ok(json!({"text": text, "changed": changed, "warnings": session.take_warnings()}))
         }
         EditOutcome::WouldOverwrite(overwrites) => Ok(json!({"overwrites": overwrites})),
@@ -37,7 +37,7 @@ pub(super) async fn save_edited_object(
 
 /// Parses the edited text, and checks that it still describes the same object.
 fn parse_edited_object(original: &FoundObject, text: &str) -> anyhow::Result<Value> {
-    skiff_yaml::reject_repeated_keys(text)?;
+    skiff_text::yaml::reject_repeated_keys(text)?;
     let Ok([mut edited]) = <[Value; 1]>::try_from(manifest::parse(text)?) else {
         bail!(
             "The text must have exactly one object. To apply several objects, use the button \
@@ -67,7 +67,7 @@ mod tests {
 
     fn parse(text: &str) -> anyhow::Result<Value> {
         let kind = Kind::built_in("apps/v1", "Deployment").unwrap();
-        let object = skiff_yaml::read(TEXT).unwrap();
+        let object = skiff_text::yaml::read(TEXT).unwrap();
         parse_edited_object(&FoundObject { kind, namespace: "shop".into(), object }, text)
     }
 

@@ -60,7 +60,7 @@ pub(super) async fn set_mesh_label_and_wait(
         session,
         &name,
         switch,
-        skiff_clock::after(Instant::now(), limit),
+        skiff_util::clock::after(Instant::now(), limit),
     )
     .await?;
     for pod in pods.iter().filter(|pod| mesh::is_member(pod) != (switch == Switch::On)) {

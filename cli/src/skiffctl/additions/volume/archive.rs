@@ -15,11 +15,11 @@ use kube::api::PostParams;
 use kube::{Client, ResourceExt};
 use skiff_api::volume::{SELECTED_NODE, is_built_in};
 use skiff_api::volume_transfer::Transfer;
-use skiff_backup::Messages;
 use skiff_client::Api;
-use skiff_files::output::Output;
-use skiff_files::room::Thresholds;
-use skiff_snapshot::{Group, Snapshot};
+use skiff_controllers::snapshot::{Group, Snapshot};
+use skiff_lifecycle::backup::Messages;
+use skiff_util::files::output::Output;
+use skiff_util::files::room::Thresholds;
 
 use super::mark::{
     attempt, check_volume_unused, is_running, pods_of, run_until_ctrl_c,
@@ -35,7 +35,7 @@ use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{
     self, Agent, Endangered, check_room, home_among, node_named, shown, targets, unmark, update,
 };
-use skiff_files::progress::{Progress, size};
+use skiff_util::files::progress::{Progress, size};
 
 /// The maximum time to wait for a new claim to get its volume.
 const PROVISIONING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -80,8 +80,8 @@ pub(super) async fn export_volume(session: &Session, args: ExportArgs) -> anyhow
     }
     // If this machine is a node, the export must not fill its disk so far that pods are evicted. A
     // machine without a data directory, such as a laptop, has no pods to evict.
-    let thresholds = match skiff_advice::DATA_DIR.default_path() {
-        dir if dir.exists() => skiff_backup::thresholds(client, dir).await,
+    let thresholds = match skiff_util::advice::DATA_DIR.default_path() {
+        dir if dir.exists() => skiff_lifecycle::backup::thresholds(client, dir).await,
         _ => Thresholds::default(),
     };
     let saved = run_until_ctrl_c(export.write_to_file(&args.file, &thresholds)).await;
@@ -104,7 +104,8 @@ impl Export<'_> {
             path.extension().is_some_and(|extension| extension == "gz" || extension == "tgz");
         let mut output = Output::open(path)?;
         // A backup with volumes is a tar file too, but an export must not replace it.
-        let is_export = |start: &[u8]| is_tar_or_gzip(start) && !skiff_backup::has_volumes(path);
+        let is_export =
+            |start: &[u8]| is_tar_or_gzip(start) && !skiff_lifecycle::backup::has_volumes(path);
         output.refuse_other_content("the archive of a volume", is_export)?;
         if let Output::Stream(stream) = &mut output {
             return self.write_to(stream, compress).await;

@@ -11,7 +11,7 @@ use super::on_disk::{is_directory_lost, warn_about_orphaned_directories};
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::output::align_columns;
 use crate::volumes::{self, Agent, claim, home_among, node_named, shown};
-use skiff_files::progress::size;
+use skiff_util::files::progress::size;
 
 #[derive(Debug, Args)]
 pub(super) struct ListArgs {

@@ -27,7 +27,7 @@ use crate::volumes::{
     self, Agent, check_room, claim, home_among, node_named, relocate, shown, targets, unmark,
     update,
 };
-use skiff_files::progress::{Progress, size};
+use skiff_util::files::progress::{Progress, size};
 
 #[derive(Debug, Args)]
 pub(super) struct MoveVolumesArgs {

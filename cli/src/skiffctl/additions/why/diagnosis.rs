@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use skiff_advice::{complete, complete_remedy};
 use skiff_observability::trace::{Diagnosis, State, Step, Trace};
+use skiff_util::advice::{complete, complete_remedy};
 
 use crate::skiffctl::additions::trace::state_symbol;
 use crate::skiffctl::shared::connect::Session;

@@ -3,8 +3,8 @@
 use anyhow::bail;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skiff_yaml::Scalar;
-use skiff_yaml::mistakes::Written;
+use skiff_text::yaml::Scalar;
+use skiff_text::yaml::mistakes::Written;
 
 /// The advice that is added to every error about an unsupported field.
 const WORKAROUND: &str =
@@ -53,7 +53,7 @@ pub(super) fn quote_integer_tags(kustomization: &mut Value, content: &str) -> Ve
     let is_integer = |tag: &String| {
         tag.bytes().all(|byte| byte.is_ascii_digit()) || matches!(Scalar::of(tag), Scalar::Int(_))
     };
-    let file = skiff_yaml::read_settings(content).ok();
+    let file = skiff_text::yaml::read_settings(content).ok();
     let as_written = file.and_then(|file| Spelled::deserialize(&file).ok());
     let mut quoted = Vec::new();
     for (index, image) in as_written.into_iter().flat_map(|file| file.images).enumerate() {

@@ -51,7 +51,7 @@ pub(crate) struct KustomizeArgs {
 
 pub(crate) async fn run(_: &Session, args: KustomizeArgs) -> anyhow::Result<()> {
     let documents = build_objects(&args.directory)?;
-    let documents = documents.iter().map(skiff_yaml::write).collect::<Result<Vec<_>, _>>()?;
+    let documents = documents.iter().map(skiff_text::yaml::write).collect::<Result<Vec<_>, _>>()?;
     let text = documents.join("---\n");
     match &args.output {
         Some(path) => {
@@ -161,7 +161,7 @@ fn load_and_transform_resources(
     };
     let content = manifest::read(&file).with_context(|| file.display().to_string())?;
     let build = || {
-        let mut documents = skiff_yaml::read_all(&content)?;
+        let mut documents = skiff_text::yaml::read_all(&content)?;
         let [kustomization @ Value::Object(_)] = documents.as_mut_slice() else {
             bail!("the kustomization must be one mapping, such as `resources: []`");
         };
@@ -263,7 +263,7 @@ fn load_resources_entry(
         );
     }
     let content = manifest::read(&resolve_file_inside(directory, name)?)?;
-    let documents = skiff_yaml::read_all_as_kustomize(&content)
+    let documents = skiff_text::yaml::read_all_as_kustomize(&content)
         .map_err(|error| add_yaml_hint_to_error(&content, error.into()))?;
     let has_content = |document: &Value| {
         let is_empty_list = text(&document["kind"]).ends_with("List")

@@ -87,7 +87,7 @@ fn read_patch_text(directory: &Path, entry: &Value, field: &str) -> anyhow::Resu
 }
 
 fn parse_patches(content: &str, entry: &Value) -> anyhow::Result<Vec<Value>> {
-    let mut patches = skiff_yaml::read_all_as_kustomize(content)?;
+    let mut patches = skiff_text::yaml::read_all_as_kustomize(content)?;
     // If the patch has a target, `labels:` or `annotations:` without a value must not delete
     // anything, so drop these keys from the patch.
     if !entry["target"].is_null()
@@ -100,7 +100,7 @@ fn parse_patches(content: &str, entry: &Value) -> anyhow::Result<Vec<Value>> {
     match &patches[..] {
         // Parse a list of JSON patch operations again with the usual YAML rules, because Kustomize
         // reads `yes` as a boolean there.
-        [Value::Array(_)] => Ok(vec![skiff_yaml::read(content)?]),
+        [Value::Array(_)] => Ok(vec![skiff_text::yaml::read(content)?]),
         [operation] if operation["op"].is_string() && operation["kind"].is_null() => {
             bail!("JSON patch operations have to be a list; put a dash before op")
         }

@@ -36,7 +36,7 @@ pub(super) fn apply_entry(
         entry["source"].is_null() && entry["targets"].is_null(),
         "a replacement with path cannot also have source or targets"
     );
-    let content = skiff_yaml::read(&manifest::read(&resolve_file_inside(directory, path)?)?)?;
+    let content = skiff_text::yaml::read(&manifest::read(&resolve_file_inside(directory, path)?)?)?;
     let list = if content.is_array() { content } else { json!([content]) };
     // Validate the list as if it were the `replacements` field of a kustomization. The real file
     // has no such field, so line numbers in errors would be wrong. Pass an empty text as the file's

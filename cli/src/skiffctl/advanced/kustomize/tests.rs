@@ -112,7 +112,7 @@ fn mistakes_are_named() {
 
 #[test]
 fn builds_equal_those_of_kubectl() {
-    for case in skiff_yaml::read_all(include_str!("cases.yaml")).unwrap() {
+    for case in skiff_text::yaml::read_all(include_str!("cases.yaml")).unwrap() {
         let files = case["files"].as_object().unwrap();
         let files: Vec<_> = files.iter().map(|(name, file)| (&**name, text(file))).collect();
         match build_objects(directory_with_files(&files).path()) {

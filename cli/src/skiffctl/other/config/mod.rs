@@ -273,7 +273,7 @@ fn save_kubeconfig_file(path: &Path, file: &Value) -> anyhow::Result<()> {
     }
     // If the path is a symbolic link, write to the link's target, so that the link is kept.
     let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let text = skiff_yaml::write(file)?;
+    let text = skiff_text::yaml::write(file)?;
     let old = target.metadata();
     // Replace only regular files. Otherwise root could replace a device such as `/dev/null`.
     if old.as_ref().is_ok_and(|old| !old.is_file()) {
@@ -282,7 +282,8 @@ fn save_kubeconfig_file(path: &Path, file: &Value) -> anyhow::Result<()> {
             path.display()
         );
     }
-    let written = skiff_files::replace(&target, text.as_bytes(), skiff_files::Access::Private);
+    let written =
+        skiff_util::files::replace(&target, text.as_bytes(), skiff_util::files::Access::Private);
     written.with_context(|| format!("cannot write {}", path.display()))?;
     if let Ok(old) = old {
         // Keep the previous owner, so that the file still belongs to the user after `sudo`. The

@@ -197,7 +197,12 @@ impl IngressCaController {
             return Ok(None);
         }
         let (desired, renewal) = signer
-            .plan_host_certificates_secret(name, hosts, observed.as_deref(), skiff_clock::now())
+            .plan_host_certificates_secret(
+                name,
+                hosts,
+                observed.as_deref(),
+                skiff_util::clock::now(),
+            )
             .map_err(signing_error)?;
         let has_certificate =
             |host: &str| desired.data.iter().any(|entries| entries.contains_key(&entry_of(host)));
@@ -237,13 +242,13 @@ impl Controller for IngressCaController {
         let Some(secret) = caches.ingress_ca.get(&Key::new(NAMESPACE, NAME)) else {
             if !hosts.is_empty() || published.is_some() {
                 self.create_or_replace_secret(
-                    &signer::generate_ca_secret(skiff_clock::now()).map_err(signing_error)?,
+                    &signer::generate_ca_secret(skiff_util::clock::now()).map_err(signing_error)?,
                 )
                 .await?;
             }
             return Ok(NextReconcile::OnChange);
         };
-        let signer = Signer::from_secret(&secret, skiff_clock::now()).map_err(|why| {
+        let signer = Signer::from_secret(&secret, skiff_util::clock::now()).map_err(|why| {
             let message = format!(
                 "secret {NAMESPACE}/{NAME}: {why}; correct the Secret, or delete it to get \
                  a new CA"

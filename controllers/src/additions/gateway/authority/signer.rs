@@ -18,7 +18,7 @@ use rcgen::{
 };
 use skiff_api::gateway::authority::{CHAIN_ENTRY, KEY_ENTRY, NAME, entry_of};
 use skiff_api::gateway::short_hash;
-use skiff_clock::{EARLIEST_PLAUSIBLE, earlier, later, left};
+use skiff_util::clock::{EARLIEST_PLAUSIBLE, earlier, later, left};
 use uuid::Uuid;
 
 use crate::framework::meta;

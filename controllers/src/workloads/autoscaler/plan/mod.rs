@@ -275,7 +275,7 @@ impl AutoscalerPlan {
 
 fn was_created_recently(object: &ObjectMeta, now: Timestamp) -> bool {
     let created = object.creation_timestamp.as_ref();
-    created.is_some_and(|time| skiff_clock::later(time.0, STARTUP_PERIOD) > now)
+    created.is_some_and(|time| skiff_util::clock::later(time.0, STARTUP_PERIOD) > now)
 }
 
 /// Returns the `spec.replicas` of a `scale` subresource, or 0 if the field is missing.

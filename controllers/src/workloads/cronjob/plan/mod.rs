@@ -173,7 +173,7 @@ impl CronJobPlan {
             );
             PlannedEvent::new(Warning, reasons::INVALID_SCHEDULE, message)
         })?;
-        self.next_run_in = Some(skiff_clock::elapsed(now, next_run));
+        self.next_run_in = Some(skiff_util::clock::elapsed(now, next_run));
 
         let Some(due) = times.last(now) else { return Ok(()) };
         let name = job_name_for_run(meta::name(&cron.metadata), due);
@@ -186,7 +186,7 @@ impl CronJobPlan {
         // A run that is older than `startingDeadlineSeconds` is not started any more.
         let starting_deadline = spec.starting_deadline_seconds.map(meta::seconds);
         let earliest = match starting_deadline {
-            Some(deadline) => skiff_clock::earlier(now, deadline).max(since),
+            Some(deadline) => skiff_util::clock::earlier(now, deadline).max(since),
             None => since,
         };
         if due <= earliest {

@@ -60,7 +60,10 @@ pub(crate) struct PlannedPod {
 pub(crate) fn time_until_expiry(job: &Job, now: Timestamp) -> Option<Duration> {
     let ttl = job.spec.as_ref()?.ttl_seconds_after_finished?;
     let finished_at = job::end_of(job)?.last_transition_time.as_ref()?;
-    Some(skiff_clock::elapsed(now, skiff_clock::later(finished_at.0, meta::seconds(ttl))))
+    Some(skiff_util::clock::elapsed(
+        now,
+        skiff_util::clock::later(finished_at.0, meta::seconds(ttl)),
+    ))
 }
 
 /// Compares a Job with the `observed` pods that it owns. Computes the Job's new status, and decides
@@ -101,8 +104,8 @@ pub(crate) fn plan_job(
     if !is_suspended {
         let started_at = plan.status.start_time.get_or_insert_with(|| meta::time(now)).0;
         if let Some(limit) = spec.active_deadline_seconds {
-            let deadline = skiff_clock::later(started_at, meta::seconds(limit));
-            time_to_deadline = Some(skiff_clock::elapsed(now, deadline));
+            let deadline = skiff_util::clock::later(started_at, meta::seconds(limit));
+            time_to_deadline = Some(skiff_util::clock::elapsed(now, deadline));
         }
     }
 

@@ -171,7 +171,7 @@ pub(super) fn positive_number(value: &Value) -> Option<u32> {
 
 /// Parses a duration such as `0.5s` or `1m30s`. Returns `None` for a duration of zero.
 pub(super) fn parse_duration(value: &Value) -> Option<Duration> {
-    let nanos = skiff_duration::go_nanos(value.as_str()?).filter(|nanos| *nanos > 0)?;
+    let nanos = skiff_text::duration::go_nanos(value.as_str()?).filter(|nanos| *nanos > 0)?;
     let time = u64::try_from(nanos).map_or(MAX_DURATION, Duration::from_nanos);
     Some(time.clamp(Duration::from_millis(1), MAX_DURATION))
 }

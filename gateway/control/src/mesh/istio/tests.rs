@@ -197,7 +197,7 @@ fn a_rule_has_faults_limits_and_mirrors() {
 
 #[test]
 fn a_subset_and_a_port_override_the_general_policy() {
-    let spec = skiff_yaml::read(
+    let spec = skiff_text::yaml::read(
         "{trafficPolicy: {loadBalancer: {simple: RANDOM}, outlierDetection: {consecutive5xxErrors: 1},
             portLevelSettings: [{port: {number: 81}, loadBalancer: {simple: LEAST_CONN}}]},
           subsets: [{name: v1, trafficPolicy: {loadBalancer: {simple: ROUND_ROBIN}}}]}",

@@ -45,7 +45,8 @@ async fn the_gateway_answers_as_nginx_does() {
     }
     let backends = Vec::from_iter((0..8).map(wire::start_echo_backend));
     let text = std::fs::read_to_string("src/tests/nginx/sites.yaml").unwrap();
-    let cases: Value = skiff_yaml::read(&text.replace("AUTH", &backends[0].to_string())).unwrap();
+    let cases: Value =
+        skiff_text::yaml::read(&text.replace("AUTH", &backends[0].to_string())).unwrap();
     let sites = Vec::from_iter(cases.as_object().unwrap().iter().map(|(host, site)| {
         let paths = site["paths"].as_object().unwrap().iter().enumerate();
         let rules = paths.map(|(index, (text, annotations))| {

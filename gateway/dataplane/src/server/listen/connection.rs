@@ -11,7 +11,7 @@ use futures::FutureExt;
 use futures::future::{AbortHandle, Either, select};
 use http::HeaderValue;
 use parking_lot::Mutex;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;

@@ -16,7 +16,7 @@ use h2::{Reason, RecvStream};
 use http::header::{CONTENT_LENGTH, DATE, EXPECT};
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::io::AsyncReadExt;
 
 use super::linger::DrainOnCloseStream;

@@ -32,7 +32,7 @@ pub use hop::{Hop, Side};
 pub(super) use hop::{InFlightTraffic, MeshProxyListener};
 pub(super) use role::ConnectionConfig;
 use role::SocketRole;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use socket2::{Domain, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;

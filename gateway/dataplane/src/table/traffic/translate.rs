@@ -342,7 +342,7 @@ fn parse_address_ranges(list: &Value) -> ConfigResult<Vec<IpNet>> {
 }
 
 pub(super) fn parse_duration(value: &Value) -> ConfigResult<Duration> {
-    skiff_duration::parse_lenient(str_or_empty(value))
+    skiff_text::duration::parse_lenient(str_or_empty(value))
         .filter(|time| !time.is_zero() && time.as_secs() / 3600 <= 8784)
         .ok_or_else(|| invalid!("{value} is not a duration between 1ms and a year, such as 30s"))
 }

@@ -41,7 +41,7 @@ use http::request::Parts;
 use http::{Response, StatusCode};
 use http_body::SizeHint;
 use parking_lot::Mutex;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::oneshot;
 use tokio::time::Instant;

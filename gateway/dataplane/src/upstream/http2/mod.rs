@@ -19,7 +19,7 @@ use futures::FutureExt;
 use futures::future::FusedFuture;
 use h2::client::SendRequest;
 use h2::{Ping, PingPong};
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

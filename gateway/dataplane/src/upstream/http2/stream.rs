@@ -18,7 +18,7 @@ use http::request::Parts;
 use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, Uri, Version};
 use http_body::{Body as _, SizeHint};
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::sync::oneshot;
 
 use super::Connection;

@@ -17,7 +17,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use serde_json::Value;
-use skiff_advice::quote;
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 use skiff_apiserver::join::{self, JoinToken, Purpose};
@@ -25,6 +24,7 @@ use skiff_apiserver::object_keys;
 use skiff_apiserver::pki::{self, NewKeys};
 use skiff_apiserver::recovery::{RecoveryKey, retired};
 use skiff_store::{Key, Snapshot, StoreError, Write};
+use skiff_util::advice::quote;
 
 use super::source::RestoreSource;
 use crate::access::Plan;
@@ -218,7 +218,7 @@ impl NewToken {
         let (token, secret) = join::generate_token(ca_pin, purpose);
         let mut secret = serde_json::to_value(secret)?;
         secret.put(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());
-        secret.put(&["metadata", "creationTimestamp"], meta::rfc3339(skiff_clock::now()));
+        secret.put(&["metadata", "creationTimestamp"], meta::rfc3339(skiff_util::clock::now()));
         Ok(Self { token, secret })
     }
 }

@@ -115,7 +115,7 @@ fn free_node_names(changes: &mut Changes<'_>) {
         ready.put(&["status"], "Unknown");
         ready.put(&["reason"], NEW_KEYS_REASON);
         ready.put(&["message"], NEW_KEYS_MESSAGE);
-        ready.put(&["lastTransitionTime"], meta::rfc3339(skiff_clock::now()));
+        ready.put(&["lastTransitionTime"], meta::rfc3339(skiff_util::clock::now()));
         changes.put(key, node);
     }
 }

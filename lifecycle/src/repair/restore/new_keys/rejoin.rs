@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use skiff_advice::{DATA_DIR, LAB_DIR, as_root, program, quote};
 use skiff_api::meta;
 use skiff_api::node::HOLLOW;
 use skiff_api::volume::LOCAL_VOLUMES_DIR;
 use skiff_apiserver::join::JoinToken;
+use skiff_util::advice::{DATA_DIR, LAB_DIR, as_root, program, quote};
 
 use super::changes::Changes;
 

@@ -39,7 +39,7 @@ pub(super) fn find_api_clients(changes: &Changes<'_>) -> Vec<(String, Value)> {
 
 /// Starts a rolling restart of each of the `workloads`.
 pub(super) fn restart(changes: &mut Changes<'_>, workloads: Vec<(String, Value)>) {
-    let now = meta::rfc3339(skiff_clock::now());
+    let now = meta::rfc3339(skiff_util::clock::now());
     for (key, mut workload) in workloads {
         let generation = workload.pointer("/metadata/generation").and_then(Value::as_i64);
         workload.put(&["metadata", "generation"], generation.unwrap_or(0).saturating_add(1));

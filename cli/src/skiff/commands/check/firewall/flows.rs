@@ -7,9 +7,9 @@ use skiff_api::gateway::ADMIN_PORT;
 use skiff_api::mesh;
 use skiff_api::shared_volume::NFS_PORT;
 use skiff_hostnet::local;
-use skiff_ip::{Cidrs, Family};
 use skiff_pod_network::firewall::Packet;
 use skiff_pod_network::{PROBE_PORT, TUNNEL_PORT};
+use skiff_util::ip::{Cidrs, Family};
 
 /// The firewall check tests all kinds of traffic for at most this many other machines of the
 /// cluster. For the remaining machines, it tests only the ports that need a separate firewall rule

@@ -20,7 +20,7 @@ use skiff_api::pod::{self, mountable_secrets};
 use skiff_api::volume::{LOCAL_PROVISIONER, class_of_volume};
 use skiff_api::{meta, mount_options};
 use skiff_client::Api;
-use skiff_files::progress::size;
+use skiff_util::files::progress::size;
 
 use super::stage::Stage;
 use crate::claim_usage::{self, ClaimUsage};

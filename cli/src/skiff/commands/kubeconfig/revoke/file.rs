@@ -88,7 +88,7 @@ fn read_entry(
     let certificate = match user.client_certificate_data.as_deref().unwrap_or_default() {
         "" => read_file(user.client_certificate)?,
         encoded => {
-            let pem = skiff_json::base64(encoded).and_then(|pem| String::from_utf8(pem).ok());
+            let pem = skiff_text::json::base64(encoded).and_then(|pem| String::from_utf8(pem).ok());
             Some(pem.context("client-certificate-data is not a certificate in Base64")?)
         }
     };
@@ -143,7 +143,7 @@ mod tests {
             skiff_apiserver::open_pki(&config).unwrap()
         });
         let certificate = |pki: &pki::Pki, name: &str, group: &str| {
-            let issued = pki.ca().issue(&Leaf::client(name, &[group]), skiff_clock::now());
+            let issued = pki.ca().issue(&Leaf::client(name, &[group]), skiff_util::clock::now());
             issued.unwrap().certificate_pem
         };
         let embedded =

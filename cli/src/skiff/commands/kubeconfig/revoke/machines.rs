@@ -26,7 +26,7 @@ const CONCURRENT_AGENTS: usize = 32;
 /// not been upgraded, and prints a warning for each master that does not confirm the revocations.
 pub(super) async fn wait_for_masters(client: &Client, dir: &Path, time: Timestamp) -> Vec<String> {
     let is_behind = |report: &Report| report.newest_revocation.is_some_and(|newest| newest < time);
-    let deadline = skiff_clock::after(Instant::now(), MASTERS_TIMEOUT);
+    let deadline = skiff_util::clock::after(Instant::now(), MASTERS_TIMEOUT);
     let mut reports = status::fetch_master_reports(client).await;
     // No event announces that a master has applied a revocation, so poll. This takes only a moment.
     while reports.iter().any(is_behind) && Instant::now() < deadline {

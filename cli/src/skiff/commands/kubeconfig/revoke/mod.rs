@@ -93,7 +93,7 @@ pub(super) async fn run(dir: &Path, args: RevokeArgs) -> anyhow::Result<()> {
     plan.extend(stolen_nodes.iter().flat_map(|stolen| stolen.plan_for_tokens(&token_key)));
 
     // Nothing can block the revocations, so they come before all other writes.
-    let time = known.next_time(skiff_clock::now());
+    let time = known.next_time(skiff_util::clock::now());
     publish(&client, dir, plan, time).await?;
     let masters = machines::wait_for_masters(&client, dir, time).await;
     if let Some(lab) = access::find_lab(dir)? {
@@ -151,7 +151,7 @@ async fn plan_for_user(client: &Client, name: &str) -> anyhow::Result<Vec<Planne
     } else if !name.starts_with("system:") && !user::is_named_in_binding(client, name).await? {
         // Revoke the name anyway, because its certificate may have its rights through a group.
         let advice = "to revoke an administrator's file, run `skiff kubeconfig revoke --admins`";
-        let advice = skiff_advice::complete(advice);
+        let advice = skiff_util::advice::complete(advice);
         eprintln!("warning: no account or role binding has the user {name:?}; {advice}");
     }
     Ok(plan)

@@ -281,8 +281,12 @@ impl ForwardedPorts {
     fn save_open_ports(&self, open: &BTreeMap<Target, OpenPort>) -> anyhow::Result<()> {
         let ports = Vec::from_iter(open.iter().map(|(target, (number, _))| (target, number)));
         let file = self.dialler.reload_lab()?.plan.dir.join(PORTS_FILE);
-        skiff_files::replace(&file, &serde_json::to_vec(&ports)?, skiff_files::Access::Private)
-            .with_context(|| format!("cannot write {}", file.display()))
+        skiff_util::files::replace(
+            &file,
+            &serde_json::to_vec(&ports)?,
+            skiff_util::files::Access::Private,
+        )
+        .with_context(|| format!("cannot write {}", file.display()))
     }
 
     fn listen(&self, target: &Target, number: u16) -> anyhow::Result<OpenPort> {

@@ -162,7 +162,7 @@ impl Emulator {
 
     /// Calls `change`. If the library panics, the terminal starts empty, and the shell keeps running.
     fn change_or_reset(&mut self, change: impl FnOnce(&mut Self)) {
-        if skiff_panics::catch_expected(|| change(self)).is_none() {
+        if skiff_util::panics::catch_expected(|| change(self)).is_none() {
             let shown = std::mem::take(&mut self.shown);
             *self = Self { shown, ..Self::new(self.size) };
         }

@@ -23,7 +23,7 @@ use http::Response;
 use http::request::Parts;
 use kube::client::Body;
 use serde::Serialize;
-use skiff_websocket::{Message, Upgrade};
+use skiff_http::websocket::{Message, Upgrade};
 use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::sync::{mpsc, watch};
 

@@ -76,7 +76,10 @@ pub(crate) async fn run(
         Some("yaml") => print_yaml(&serde_json::to_value(&answer)?)?,
         Some(_) => println!("{}", serde_json::to_string_pretty(&answer)?),
         None => {
-            print!("{}", skiff_advice::complete(&answer.render_as_text(&explainer.client.name, to)))
+            print!(
+                "{}",
+                skiff_util::advice::complete(&answer.render_as_text(&explainer.client.name, to))
+            )
         }
     }
     Ok(())

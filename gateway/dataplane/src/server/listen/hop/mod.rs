@@ -37,7 +37,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use futures::future::BoxFuture;
 use rustls::ServerConfig;
 use rustls::server::Accepted;
-use skiff_panics::{Work, guard};
+use skiff_util::panics::{Work, guard};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;

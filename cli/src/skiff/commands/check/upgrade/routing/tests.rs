@@ -25,7 +25,7 @@ async fn subjects(extra: Vec<Object>) -> String {
     let mut objects = WatchedObjects::default();
     for (kind, path, fields) in all {
         let (namespace, name) = path.split_once('/').unwrap();
-        let mut object: Value = skiff_yaml::read(&format!("{{{fields}}}")).unwrap();
+        let mut object: Value = skiff_text::yaml::read(&format!("{{{fields}}}")).unwrap();
         object.put(&["metadata", "namespace"], namespace);
         object.put(&["metadata", "name"], name);
         objects.apply_event(kind, Change::Put(object));
