@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use skiff_api::account::is_account;
 use skiff_api::pod::{is_static, uid};
 use skiff_client::Api;
-use skiff_pod_network::PodNetwork;
+use skiff_network_pods::PodNetwork;
 use tokio::time::timeout;
 
 use crate::add_on::{AddOn, SandboxStep};

@@ -117,7 +117,7 @@ pub(crate) struct PodObserverRequests {
 }
 
 #[async_trait]
-impl AddOn for skiff_policy::Gate {
+impl AddOn for skiff_network_policy::Gate {
     async fn handle_sandbox_network_step(
         &self,
         pod: &Pod,

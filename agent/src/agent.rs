@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::{FutureExt as _, TryFutureExt as _};
-use skiff_pod_network::{self as network, PodNetwork};
+use skiff_network_pods::{self as network, PodNetwork};
 use skiff_util::ip::Cidrs;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -400,13 +400,13 @@ impl<'a> Agent<'a> {
 
     /// Reports that the pod network is ready, and starts the tasks for routes, NetworkPolicies and
     /// the mesh.
-    fn start_network(&mut self, network: Arc<PodNetwork>) -> skiff_policy::Gate {
+    fn start_network(&mut self, network: Arc<PodNetwork>) -> skiff_network_policy::Gate {
         let Self { config, client, node, tasks, .. } = self;
         self.network_tx.send_replace(None);
         let account_pods: Arc<dyn AddOn> =
             Arc::new(AccountPods { client: client.clone(), network: network.clone() });
         tasks.spawn("routes", maintain_pod_network(network, client.clone(), tasks.token()));
-        let protected_node = skiff_policy::Node {
+        let protected_node = skiff_network_policy::Node {
             name: config.node_name.clone(),
             addresses: node.ips.clone(),
             cluster_dns: config.cluster_dns,
@@ -414,7 +414,7 @@ impl<'a> Agent<'a> {
             interface: network::interface_name,
         };
         let (policies, enforcing) =
-            skiff_policy::start(protected_node, client.clone(), tasks.token());
+            skiff_network_policy::start(protected_node, client.clone(), tasks.token());
         tasks.spawn("network policies", enforcing);
         let reporting = node.clone().report_policy_failures(policies.clone());
         tasks.spawn("status of network policies", reporting);

@@ -1,7 +1,7 @@
 //! Keeps names available that released versions of this crate exported. Skiff's own code does not
 //! use these names.
 
-pub use skiff_pod_network as network;
+pub use skiff_network_pods as network;
 
 pub use crate::pod::restart_policy as restart;
 

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use skiff_client::chain;
-use skiff_hostnet::packet_counts;
-use skiff_pod_network as network;
+use skiff_network_host::packet_counts;
+use skiff_network_pods as network;
 use skiff_util::files::is_same_place;
 
 use crate::cgroup::{HostCgroups, PodCgroups as _};
@@ -165,7 +165,7 @@ pub async fn teardown_with(
     if shared {
         failures.extend(packet_counts::remove().await.err().map(|error| chain(&error)));
         failures.extend(network::teardown(data_dir).await.err().map(|error| chain(&error)));
-        failures.extend(skiff_policy::teardown().await.err().map(|error| chain(&error)));
+        failures.extend(skiff_network_policy::teardown().await.err().map(|error| chain(&error)));
     }
     // Remove the pod directories concurrently, because each removal may wait for a volume's server
     // that no longer exists.

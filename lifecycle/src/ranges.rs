@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use anyhow::bail;
 use ipnet::IpNet;
 use skiff_api::cluster_settings::ClusterSettings;
-use skiff_hostnet::survey::{Used, overlap};
+use skiff_network_host::survey::{Used, overlap};
 use skiff_util::ip::{Cidrs, Family};
 
 /// The address ranges that the user has given in command-line flags.

@@ -21,7 +21,7 @@ use kube::runtime::watcher::Config;
 use skiff_api::account;
 use skiff_api::load_balancer::node_addresses;
 use skiff_client::{Api, Cache, Reflector, warnings};
-use skiff_hostnet::local;
+use skiff_network_host::local;
 
 use crate::view::{DeniedExternalPorts, ObjectName, Protocol, Service, View};
 

@@ -45,10 +45,10 @@ use rtnetlink::packet_route::route::{
     RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use skiff_client::chain;
-use skiff_hostnet::local_sets::LocalSets;
-use skiff_hostnet::notices::{Interest, RouteNotices};
-use skiff_hostnet::pace::Pace;
-use skiff_hostnet::{local, route, survey};
+use skiff_network_host::local_sets::LocalSets;
+use skiff_network_host::notices::{Interest, RouteNotices};
+use skiff_network_host::pace::Pace;
+use skiff_network_host::{local, route, survey};
 use skiff_util::ip::{Cidrs, Family, Ips};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

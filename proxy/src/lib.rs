@@ -48,7 +48,7 @@ use std::sync::{Arc, RwLock};
 
 use anyhow::Context as _;
 use kube::Client;
-use skiff_hostnet::nft;
+use skiff_network_host::nft;
 use skiff_util::ip::{Cidrs, Family, Ips};
 use tokio_util::sync::CancellationToken;
 use tracing::info;

@@ -13,8 +13,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use skiff_hostnet::nft;
-use skiff_hostnet::setting::{Setting, SettingError, note_former, noted_former};
+use skiff_network_host::nft;
+use skiff_network_host::setting::{Setting, SettingError, note_former, noted_former};
 
 use crate::rules::TABLE;
 

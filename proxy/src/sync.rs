@@ -15,9 +15,9 @@ use std::sync::RwLock;
 use ipnet::IpNet;
 use serde_json::Value as Json;
 use skiff_client::chain;
-use skiff_hostnet::flows::{self, Judged};
-use skiff_hostnet::local_sets::LocalSets;
-use skiff_hostnet::nft::{self, NftError, Table};
+use skiff_network_host::flows::{self, Judged};
+use skiff_network_host::local_sets::LocalSets;
+use skiff_network_host::nft::{self, NftError, Table};
 use skiff_util::ip::Family;
 use tracing::{debug, warn};
 

@@ -11,7 +11,7 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use crate::support::{base_config, create_connected_pod, dump_host_state, node_context};
-use skiff_hostnet::connections::{self, Outcome};
+use skiff_network_host::connections::{self, Outcome};
 use skiff_proxy::host;
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};

@@ -49,7 +49,7 @@ fn targets_pass_their_seeds() {
     };
     seeds::for_each_seed(replay);
     standalone::seeds(replay);
-    for sample in skiff_gateway::fuzzing::HOP_SAMPLES {
+    for sample in skiff_gateway_dataplane::fuzzing::HOP_SAMPLES {
         replay("hop", &[&[0, 1, 2, 7, 30], sample.as_bytes()]);
     }
 }

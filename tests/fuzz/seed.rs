@@ -15,7 +15,7 @@ fn main() {
     };
     skiff_fuzz::seeds(&mut write);
     #[cfg(feature = "gateway")]
-    for sample in skiff_gateway::fuzzing::HOP_SAMPLES {
+    for sample in skiff_gateway_dataplane::fuzzing::HOP_SAMPLES {
         write("hop", &[&[0, 1, 2, 7, 30], sample.as_bytes()]);
     }
     #[cfg(feature = "cluster")]

@@ -115,10 +115,10 @@ pub(crate) fn for_each_seed(mut seed: impl FnMut(&str, &[&[u8]])) {
         objects.push(json!({"kind": "GatewayClass", "metadata": {"name": "skiff"}, "spec": class}));
         seed("routes", &[url.as_bytes(), b"\n", json!(objects).to_string().as_bytes()]);
     }
-    for sample in skiff_gateway::fuzzing::edge_samples() {
+    for sample in skiff_gateway_dataplane::fuzzing::edge_samples() {
         seed("routes", &[sample.as_slice()]);
     }
-    for response in skiff_gateway::fuzzing::SAMPLES {
+    for response in skiff_gateway_dataplane::fuzzing::SAMPLES {
         seed("response", &[&[0, 1, 2, 7, 30], response.as_bytes()]);
     }
     // Add a seed for every annotation in the manual, with a value that the fuzzer can mutate.

@@ -6,9 +6,9 @@ const MESSAGES: &str = "api/src/messages.rs";
 
 #[test]
 fn the_diagnosis_matches_no_literal_text() {
-    let diagnosis = ["observability/src/", "additions/why/", "additions/trace.rs"];
+    let diagnosis = ["diagnosis/src/", "additions/why/", "additions/trace.rs"];
     // This file may match literal text, because it reads the logs of users' applications.
-    let exception = "observability/src/trace/container/log.rs";
+    let exception = "diagnosis/src/trace/container/log.rs";
     let mut found = Vec::new();
     for (path, code) in crate::product_files() {
         if diagnosis.iter().any(|place| path.contains(place)) && path != exception {
@@ -37,7 +37,7 @@ fn only_a_match_with_a_literal_counts() {
 
 #[test]
 fn components_spell_no_shared_reason() {
-    let components = ["agent/", "controllers/", "gateway/control/", "observability/src/"];
+    let components = ["agent/", "controllers/", "gateway/control/", "diagnosis/src/"];
     // `Failed` is allowed because it is also a pod phase. `DeadlineExceeded` is allowed because the
     // pod garbage collector writes it as a literal.
     let exceptions = ["\"Failed\"", "\"DeadlineExceeded\""];

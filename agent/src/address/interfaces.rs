@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
 use nix::net::if_::InterfaceFlags;
-use skiff_hostnet::local;
-use skiff_pod_network::HOST_INTERFACE;
+use skiff_network_host::local;
+use skiff_network_pods::HOST_INTERFACE;
 use skiff_util::ip::Family;
 
 /// Name prefixes of the interfaces of pods and containers.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::StreamExt;
 use rtnetlink::{MulticastGroup, new_multicast_connection};
-use skiff_hostnet::local;
+use skiff_network_host::local;
 use skiff_util::ip::{Family, is_offline};
 use tokio::time::timeout;
 

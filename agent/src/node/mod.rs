@@ -230,7 +230,10 @@ impl NodeAgent {
 
     /// Reports each failure to enforce NetworkPolicies in the Node's status and in an Event.
     /// Returns when the enforcement of the policies has stopped.
-    pub(crate) async fn report_policy_failures(self: Arc<Self>, policies: skiff_policy::Gate) {
+    pub(crate) async fn report_policy_failures(
+        self: Arc<Self>,
+        policies: skiff_network_policy::Gate,
+    ) {
         let mut failures_rx = policies.failures();
         while failures_rx.changed().await.is_ok() {
             let warning = failures_rx.borrow_and_update().as_ref().map(|failure| {

@@ -311,7 +311,7 @@ impl ObservedNode {
         }
         self.revision = revision;
         self.is_missing = false;
-        let before = std::mem::replace(&mut self.pod_cidr, skiff_pod_network::pod_cidrs(&node));
+        let before = std::mem::replace(&mut self.pod_cidr, skiff_network_pods::pod_cidrs(&node));
         match (before, self.pod_cidr) {
             (_, Some(_)) => self.lost_pod_cidr = None,
             (Some(_), None) => self.lost_pod_cidr = Some(Instant::now()),

@@ -13,7 +13,7 @@ use skiff_api::pod::PREFERRED_POD_CIDRS;
 use skiff_api::shared_volume::EXPORTED_DIR;
 use skiff_api::volume::LOCAL_VOLUMES_DIR;
 use skiff_client::Change;
-use skiff_pod_network::pod_cidrs;
+use skiff_network_pods::pod_cidrs;
 use skiff_util::files::Access;
 use skiff_util::ip::{Cidrs, Family};
 use tokio_util::sync::CancellationToken;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use skiff_pod_network::{HostPort, PodNetwork};
+use skiff_network_pods::{HostPort, PodNetwork};
 use skiff_util::ip::Ips;
 use tokio::sync::{Semaphore, watch};
 use tracing::debug;
@@ -76,7 +76,7 @@ pub struct Context {
     /// The pod network.
     pub network: Arc<dyn Network>,
     /// Enforces NetworkPolicies. It is `None` if the node uses a fake pod network.
-    pub policies: Option<skiff_policy::Gate>,
+    pub policies: Option<skiff_network_policy::Gate>,
     /// Manages the cgroups of pods that have pod-level limits.
     pub cgroups: Arc<dyn PodCgroups>,
     /// Finds and pulls images.

@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use skiff_api::pod::{is_terminal, spec, uid};
-use skiff_pod_network::PodNetwork;
+use skiff_network_pods::PodNetwork;
 use tokio::sync::Notify;
 
 use super::inbox::Inbox;

@@ -157,7 +157,7 @@ pub(crate) async fn run_with_options(
             &certificate,
             identity
         )),
-        cancel.run_until_cancelled(skiff_hostnet::packet_counts::expire()),
+        cancel.run_until_cancelled(skiff_network_host::packet_counts::expire()),
     );
     Ok(())
 }
@@ -349,7 +349,7 @@ async fn list_running_pods(State(node): State<SharedBackend>) -> Result<Json<Val
 }
 
 async fn network_policy_counters() -> Response {
-    match skiff_policy::counters().await {
+    match skiff_network_policy::counters().await {
         Ok(counters) => Json(Value::from_iter(counters)).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }

@@ -1,7 +1,7 @@
 //! Serves `/podCalls?uids=A,B`, which reports what the node has observed of the pods' calls: the
 //! names that each pod has looked up, and the results of its TCP connections.
 //!
-//! The client of this route is `skiff_observability::trace::PodObservations`.
+//! The client of this route is `skiff_diagnosis::trace::PodObservations`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,8 +16,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_api::pod::{spec, uid};
 use skiff_api::{conditions, mesh};
-use skiff_hostnet::connections::{self, Attempt, Outcome};
-use skiff_hostnet::lookups::{self, Lookup};
+use skiff_network_host::connections::{self, Attempt, Outcome};
+use skiff_network_host::lookups::{self, Lookup};
 use skiff_util::panics::Work;
 
 use super::SharedBackend;
@@ -74,7 +74,7 @@ fn describe_connections(
     if conditions::find(status.conditions.iter().flatten(), mesh::CONDITION).is_some() {
         return None;
     }
-    let interface = skiff_pod_network::interface_name(uid);
+    let interface = skiff_network_pods::interface_name(uid);
     let mut of_pod =
         Vec::from_iter(attempts?.iter().filter(|attempt| attempt.interface == interface));
     of_pod.sort_by_key(|attempt| (attempt.outcome == Outcome::Accepted, attempt.age));

@@ -2,7 +2,7 @@
 //! images.
 //!
 //! All data is read when it is requested, and no packet is sent to a pod. The client of this route
-//! is `skiff_observability::facts`.
+//! is `skiff_diagnosis::facts`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

@@ -7,7 +7,7 @@ use axum::{Json, extract::Query};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_api::gateway::ROUTES_SOCKET;
-use skiff_hostnet::{packet_counts, passes};
+use skiff_network_host::{packet_counts, passes};
 
 use super::proxy_reports::read_report;
 

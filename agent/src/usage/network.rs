@@ -46,7 +46,7 @@ pub(super) fn pod_traffic(sandbox: &Container) -> Vec<InterfaceTraffic> {
 /// pairs are left out.
 pub(super) fn node_traffic(containers: &[Container]) -> Vec<InterfaceTraffic> {
     let uids = containers.iter().map(|container| container.label(labels::POD_UID));
-    let pod_interfaces: Vec<_> = uids.map(skiff_pod_network::interface_name).collect();
+    let pod_interfaces: Vec<_> = uids.map(skiff_network_pods::interface_name).collect();
     let mut all = parse_net_dev(&read_to_string("/proc/self/net/dev").unwrap_or_default());
     all.retain(|traffic| !pod_interfaces.contains(&traffic.interface));
     all

@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use skiff_observability::cluster::Mark;
-use skiff_observability::kind::Kind;
+use skiff_diagnosis::cluster::Mark;
+use skiff_diagnosis::kind::Kind;
 use skiff_store::{KeyRange, Revision, Store, StoreError};
 
 use super::ResourceCall;

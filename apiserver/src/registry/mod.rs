@@ -117,7 +117,7 @@ pub(crate) struct ObjectRegistry {
     /// this information.
     pub(crate) marks: Arc<marks::RevisionRecorder>,
     /// The parsed objects that traces and open dashboards have in common.
-    pub(crate) observed_objects: skiff_observability::shared_objects::SharedObjects,
+    pub(crate) observed_objects: skiff_diagnosis::shared_objects::SharedObjects,
     /// Caches which objects each route refers to. The gateway may read only those Secrets and
     /// ConfigMaps.
     pub(crate) gateway_routes: gateway::RouteReferences,

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;
-use skiff_observability::slow::{Progress, Step};
+use skiff_diagnosis::slow::{Progress, Step};
 use skiff_store::Store;
 
 use crate::common::{Events, Server, start_on};

@@ -2,7 +2,7 @@
 //! time, so this test renders the metrics of sample objects.
 
 use serde_json::json;
-use skiff_observability::state_metrics::{KINDS, Page};
+use skiff_diagnosis::state_metrics::{KINDS, Page};
 
 use super::generated::{check_or_update_page, code_list, escape_markdown, markdown_table};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::bail;
 use futures::FutureExt as _;
 use skiff_agent::address;
-use skiff_hostnet::local;
+use skiff_network_host::local;
 use skiff_util::ip::{Family, Ips};
 use skiff_util::panics::{Backoff, Work, guard};
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_gateway::table::{ConfigResult, Policy, invalid};
+use skiff_gateway_dataplane::table::{ConfigResult, Policy, invalid};
 
 use crate::json::Json as _;
 
@@ -248,8 +248,8 @@ fn matches_any_pattern(patterns: &str, key: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use skiff_gateway::table::Authorities;
-    use skiff_gateway::table::traffic::ClientCertificate;
+    use skiff_gateway_dataplane::table::Authorities;
+    use skiff_gateway_dataplane::table::traffic::ClientCertificate;
 
     use super::*;
 

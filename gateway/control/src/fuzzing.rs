@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use skiff_client::Change;
-use skiff_gateway::telemetry::{Question, explain};
+use skiff_gateway_dataplane::telemetry::{Question, explain};
 
 use crate::kind::Kind;
 use crate::model::GatewayModel;

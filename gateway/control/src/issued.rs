@@ -9,7 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 use skiff_api::gateway::NAMESPACE;
 use skiff_api::gateway::authority::{CHAIN_ENTRY, KEY_ENTRY, SHARDS, host_of, shard_name};
-use skiff_gateway::table::{Certificate, ConfigResult, Issued};
+use skiff_gateway_dataplane::table::{Certificate, ConfigResult, Issued};
 
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};

@@ -11,7 +11,7 @@ use skiff_api::gateway::{
 };
 use skiff_api::messages;
 use skiff_client::Api;
-use skiff_gateway::table::Source;
+use skiff_gateway_dataplane::table::Source;
 
 use crate::json::Json as _;
 

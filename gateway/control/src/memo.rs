@@ -14,7 +14,7 @@ use std::marker::PhantomData;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 use skiff_api::messages::{DOES_NOT_EXIST, HAS_NO_KEY};
-use skiff_gateway::table::{ConfigResult, invalid};
+use skiff_gateway_dataplane::table::{ConfigResult, invalid};
 
 use crate::issued::HostCertificates;
 use crate::json::Json as _;

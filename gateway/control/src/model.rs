@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use skiff_api::gateway::ADMIN_PORT;
 use skiff_api::mesh;
-use skiff_gateway::table::{Port, Socket, Table};
+use skiff_gateway_dataplane::table::{Port, Socket, Table};
 
 use crate::gateway_api::GatewayApi;
 use crate::ingress::Ingresses;

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use skiff_gateway::table::{ConfigError, Source};
+use skiff_gateway_dataplane::table::{ConfigError, Source};
 
 /// A problem of an object. It is reported as a warning or in a status condition.
 #[derive(Clone, Debug, PartialEq)]

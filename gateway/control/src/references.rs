@@ -4,7 +4,7 @@
 use serde_json::Value;
 use skiff_api::gateway::references::permits;
 use skiff_api::reasons;
-use skiff_gateway::table::{Certificate, ConfigResult, Within as _, invalid};
+use skiff_gateway_dataplane::table::{Certificate, ConfigResult, Within as _, invalid};
 
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
@@ -97,7 +97,7 @@ pub(crate) fn load_ca_bundle(
         )?;
         let problem = |error| Problem::new("InvalidCACertificateRef", error);
         let pem = reader.decoded_entry(&key, "ca.crt").map_err(problem)?;
-        if skiff_gateway::table::has_authority(&pem) {
+        if skiff_gateway_dataplane::table::has_authority(&pem) {
             Ok(pem)
         } else {
             Err(problem(invalid!("ca.crt of {key} is not a PEM certificate")))

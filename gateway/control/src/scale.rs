@@ -7,7 +7,7 @@ use kube::Client;
 use kube::api::{Patch, PatchParams};
 use kube::core::Request;
 use serde_json::{Value, json};
-use skiff_gateway::server::Scale;
+use skiff_gateway_dataplane::server::Scale;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 
 use serde_json::Value;
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::{
     Address, ConfigResult, Endpoint, Endpoints, Fence, Upstream, Within as _, invalid,
 };
 

@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use skiff_api::cluster_settings::ClusterSettings;
 use skiff_apiserver::Config;
 use skiff_apiserver::pki::{self, Pki};
-use skiff_hostnet::survey::Used;
+use skiff_network_host::survey::Used;
 use skiff_store::{Contact, EtcdConfig, EtcdTls, PeerConfig, Store, StoreConfig};
 use skiff_util::ip::{Cidrs, Family};
 

@@ -18,7 +18,7 @@ use nix::libc::{EEXIST, ENOENT, ESRCH};
 use rtnetlink::Handle;
 use rtnetlink::packet_route::route::{RouteScope, RouteType};
 use rtnetlink::packet_route::rule::RuleAction;
-use skiff_hostnet::{nft, route};
+use skiff_network_host::{nft, route};
 use skiff_util::ip::Family;
 use tokio::sync::OnceCell;
 use tracing::warn;

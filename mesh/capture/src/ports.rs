@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::{fs, io};
 
-use skiff_hostnet::flows;
+use skiff_network_host::flows;
 use skiff_util::ip::Family;
 
 const RESERVED_PORTS_SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";

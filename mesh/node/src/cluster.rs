@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use crate::telemetry::Telemetry;
 use rand::seq::IndexedRandom as _;
-use skiff_gateway::table::Address;
 use skiff_gateway_control::mesh::Table;
+use skiff_gateway_dataplane::table::Address;
 use skiff_mesh_capture::{Link, Scope};
 use skiff_mesh_identity::Certificates;
 use skiff_mesh_identity::directory::{Directory, PATIENCE, Workload};

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use futures::future::{BoxFuture, ready};
 use rustls::ServerConfig;
-use skiff_gateway::server::{Hop, Peer};
-use skiff_gateway::table::{ClientTls, Destination, Dial, Dialler};
-use skiff_gateway::telemetry::observer::Observer;
+use skiff_gateway_dataplane::server::{Hop, Peer};
+use skiff_gateway_dataplane::table::{ClientTls, Destination, Dial, Dialler};
+use skiff_gateway_dataplane::telemetry::observer::Observer;
 use skiff_mesh_capture::Namespace;
 use tokio::net::TcpSocket;
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use skiff_gateway::server::{Hop, Peer};
-use skiff_gateway::table::{ClientTls, Destination, Dial, Dialler};
-use skiff_gateway::telemetry::observer::Observer;
+use skiff_gateway_dataplane::server::{Hop, Peer};
+use skiff_gateway_dataplane::table::{ClientTls, Destination, Dial, Dialler};
+use skiff_gateway_dataplane::telemetry::observer::Observer;
 use skiff_mesh_capture::Namespace;
 use skiff_mesh_identity::Held;
 use skiff_mesh_identity::directory::Workload;

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use skiff_gateway::table::Policy;
-use skiff_gateway::table::traffic::Guards;
 use skiff_gateway_control::mesh::Table;
+use skiff_gateway_dataplane::table::Policy;
+use skiff_gateway_dataplane::table::traffic::Guards;
 use skiff_mesh_capture::{Guarded, PodInfo};
 use skiff_mesh_identity::directory::{Directory, Workload};
 

@@ -31,8 +31,8 @@
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
-use skiff_hostnet::nft::expr::{goto, header, ip, matches, prefix, verdict};
-use skiff_hostnet::nft::{Hook, Table};
+use skiff_network_host::nft::expr::{goto, header, ip, matches, prefix, verdict};
+use skiff_network_host::nft::{Hook, Table};
 use skiff_util::ip::Family;
 
 use super::senders::{ACCOUNT_LINKS_SET, arrives_through};

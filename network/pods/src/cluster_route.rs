@@ -23,8 +23,8 @@ use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{RouteHeader, RouteMessage, RouteType};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::{Handle, IpVersion};
-use skiff_hostnet::route::{self, destination};
-use skiff_hostnet::survey::{self, overlap};
+use skiff_network_host::route::{self, destination};
+use skiff_network_host::survey::{self, overlap};
 use skiff_util::ip::Family;
 
 use super::NetworkError;

@@ -11,7 +11,7 @@ use std::io;
 
 use nix::sched::{CloneFlags, unshare};
 use rtnetlink::{LinkVeth, LinkVxlan};
-use skiff_hostnet::nft::{self, NftError};
+use skiff_network_host::nft::{self, NftError};
 use skiff_util::ip::{Cidrs, Family};
 
 use super::netlink::connect_netlink;

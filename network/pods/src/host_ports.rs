@@ -41,10 +41,10 @@ use std::str::FromStr;
 
 use k8s_openapi::api::core::v1::{ContainerPort, PodSpec};
 use serde_json::Value;
-use skiff_hostnet::flows::Judged;
-use skiff_hostnet::local_sets::is_local;
-use skiff_hostnet::nft::expr::{dnat, header, ip, jump, matches};
-use skiff_hostnet::nft::{Hook, Rule, Table, objects};
+use skiff_network_host::flows::Judged;
+use skiff_network_host::local_sets::is_local;
+use skiff_network_host::nft::expr::{dnat, header, ip, jump, matches};
+use skiff_network_host::nft::{Hook, Rule, Table, objects};
 use skiff_util::ip::Family;
 
 use super::TABLE;

@@ -68,8 +68,8 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 use rtnetlink::Handle;
 use skiff_client::chain;
-use skiff_hostnet::nft::NftError;
-use skiff_hostnet::setting::SettingError;
+use skiff_network_host::nft::NftError;
+use skiff_network_host::setting::SettingError;
 use skiff_util::ip::{Cidrs, Family, Ips};
 use tracing::info;
 

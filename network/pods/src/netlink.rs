@@ -23,8 +23,8 @@ use netlink_packet_route::link::{
 use netlink_packet_route::route::{RouteMessage, RouteProtocol};
 use nix::sched::{CloneFlags, setns};
 use rtnetlink::{Handle, LinkDelRequest, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
-use skiff_hostnet::route::{self, destination};
-use skiff_hostnet::setting::Setting;
+use skiff_network_host::route::{self, destination};
+use skiff_network_host::setting::Setting;
 use skiff_util::ip::Family;
 
 use super::NetworkError;

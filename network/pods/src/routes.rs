@@ -29,7 +29,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use netlink_packet_route::route::RouteMessage;
 use rtnetlink::Handle;
-use skiff_hostnet::route::{destination, gateway, output_interface};
+use skiff_network_host::route::{destination, gateway, output_interface};
 use skiff_util::ip::{Cidrs, Family, Ips};
 
 use super::NetworkError;

@@ -64,12 +64,12 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
-use skiff_hostnet::local_sets::LocalSets;
-use skiff_hostnet::nft::expr::{
+use skiff_network_host::local_sets::LocalSets;
+use skiff_network_host::nft::expr::{
     comes_from, dnat, header, ip, masquerade, matches, meta, prefix, verdict,
 };
-use skiff_hostnet::nft::{self, Hook, NftError, Rule, Table, objects};
-use skiff_hostnet::setting::Setting;
+use skiff_network_host::nft::{self, Hook, NftError, Rule, Table, objects};
+use skiff_network_host::setting::Setting;
 use skiff_util::ip::{Family, Ips};
 
 use super::TABLE;

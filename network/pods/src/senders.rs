@@ -30,9 +30,9 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use netlink_packet_route::route::RouteMessage;
 use serde_json::{Value, json};
-use skiff_hostnet::nft::expr::{comes_from, goto, ip, matches, meta, prefix, verdict};
-use skiff_hostnet::nft::{self, Hook, Rule, Table};
-use skiff_hostnet::route;
+use skiff_network_host::nft::expr::{comes_from, goto, ip, matches, meta, prefix, verdict};
+use skiff_network_host::nft::{self, Hook, Rule, Table};
+use skiff_network_host::route;
 use skiff_util::ip::Family;
 
 use super::veth::VethPair;

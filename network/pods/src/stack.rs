@@ -19,11 +19,11 @@ use parking_lot::Mutex;
 use rtnetlink::Handle;
 use serde_json::Value;
 use skiff_client::chain;
-use skiff_hostnet::local_sets::LocalSets;
-use skiff_hostnet::route::{destination, output_interface};
-use skiff_hostnet::setting::{Setting, note_former, noted_former};
-use skiff_hostnet::survey::{self, Used};
-use skiff_hostnet::{flows, nft};
+use skiff_network_host::local_sets::LocalSets;
+use skiff_network_host::route::{destination, output_interface};
+use skiff_network_host::setting::{Setting, note_former, noted_former};
+use skiff_network_host::survey::{self, Used};
+use skiff_network_host::{flows, nft};
 use skiff_util::ip::Family;
 use tracing::{info, warn};
 

@@ -53,10 +53,10 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
-use skiff_hostnet::nft::expr::{
+use skiff_network_host::nft::expr::{
     comes_from, goto, has_service_mark, ip, matches, meta, prefix, translated, verdict,
 };
-use skiff_hostnet::nft::{Hook, Table};
+use skiff_network_host::nft::{Hook, Table};
 use skiff_util::ip::Family;
 
 use super::senders::{DOCKER_BRIDGES_SET, POD_LINKS_SET, arrives_through};

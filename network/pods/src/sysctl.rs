@@ -10,7 +10,7 @@
 
 use std::io::ErrorKind;
 
-use skiff_hostnet::setting::{Setting, SettingError};
+use skiff_network_host::setting::{Setting, SettingError};
 use skiff_util::ip::Family;
 
 /// Returns the kernel setting that lets the node forward packets of this IP family between

@@ -25,7 +25,7 @@ use netlink_packet_route::link::LinkMessage;
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags};
 use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVxlan};
 use sha2::{Digest, Sha256};
-use skiff_hostnet::route::is_link_local;
+use skiff_network_host::route::is_link_local;
 use skiff_util::ip::{Cidrs, Family};
 
 use super::netlink::{

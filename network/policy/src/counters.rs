@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use serde_json::Value;
-use skiff_hostnet::nft::{self, NftError};
+use skiff_network_host::nft::{self, NftError};
 
 use crate::explain::{Connection, Verdict};
 use crate::policy::{Direction, Protocol};

@@ -8,7 +8,7 @@
 //! the text syntax of `nft`.
 
 use serde_json::Value as Json;
-use skiff_hostnet::nft::{self, NftError};
+use skiff_network_host::nft::{self, NftError};
 use tracing::warn;
 
 use crate::rules::{BASE_TABLE_SCRIPT, DELETE_TABLE_SCRIPT, Ruleset, TABLE, TABLE_NAME};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kube::Client;
 use skiff_client::chain;
-use skiff_hostnet::notices::{TableNotices, Touched};
+use skiff_network_host::notices::{TableNotices, Touched};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use skiff_hostnet::nft::{self, NftError};
+use skiff_network_host::nft::{self, NftError};
 
 use crate::reload;
 use crate::rules::{

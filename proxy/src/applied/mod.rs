@@ -15,7 +15,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use serde_json::Value as Json;
-use skiff_hostnet::flows::Judged;
+use skiff_network_host::flows::Judged;
 use skiff_util::ip::Family;
 use tracing::debug;
 

@@ -12,7 +12,7 @@
 //! SERVFAIL, as they would from CoreDNS.
 //!
 //! The server records which names each pod has looked up, for `skiffctl trace`; see
-//! [`skiff_hostnet::lookups`].
+//! [`skiff_network_host::lookups`].
 
 pub mod answer;
 mod exchange;
@@ -35,7 +35,7 @@ use hickory_server::Server;
 use hickory_server::net::runtime::Time;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use rand::seq::SliceRandom;
-use skiff_hostnet::{local, lookups};
+use skiff_network_host::{local, lookups};
 use skiff_util::ip::Family;
 use skiff_util::panics::{Work, guard};
 use socket2::{Domain, Socket, Type};

@@ -109,10 +109,10 @@
 //! interface, input interface) to a set, and then looks up the pair (input interface, output
 //! interface).
 //!
-//! **Local addresses.** The host's addresses are in the sets of [`skiff_hostnet::local_sets`].
+//! **Local addresses.** The host's addresses are in the sets of [`skiff_network_host::local_sets`].
 //!
 //! **The calls of pods.** Three more chains, whose names begin with `record-`, only observe. They
-//! record which connections of pods fail, for `skiffctl trace`; see [`skiff_hostnet::connections`].
+//! record which connections of pods fail, for `skiffctl trace`; see [`skiff_network_host::connections`].
 //!
 //! **Loopback.** `localhost:NODE_PORT` and the node's private address work only if the kernel
 //! routes 127.0.0.0/8 on interfaces other than `lo` (`route_localnet`). That setting alone would
@@ -130,13 +130,13 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use nix::libc::{IPPROTO_ICMP, IPPROTO_ICMPV6};
 use serde_json::{Value as Json, json};
-use skiff_hostnet::local_sets::{LocalSets, is_local, source_is_off_link};
-use skiff_hostnet::nft::Table;
-use skiff_hostnet::nft::expr::{
+use skiff_network_host::local_sets::{LocalSets, is_local, source_is_off_link};
+use skiff_network_host::nft::Table;
+use skiff_network_host::nft::expr::{
     comes_from, ct_ip, dnat, goto, has_ports, header, ip, jump, masquerade, matches, meta, prefix,
     translated, verdict,
 };
-use skiff_hostnet::{connections, local};
+use skiff_network_host::{connections, local};
 use skiff_util::ip::Family;
 
 use super::expr::{

@@ -5,7 +5,7 @@
 //! name, and its comment shows the expression in the normal syntax of `nft`, for IPv4.
 
 use serde_json::{Value as Json, json};
-use skiff_hostnet::nft::expr::{goto, has_service_mark, header, ip, meta, random};
+use skiff_network_host::nft::expr::{goto, has_service_mark, header, ip, meta, random};
 use skiff_util::ip::Family;
 
 use super::{MASQUERADE_MARK, MapName, Rule, Scope};

@@ -44,7 +44,7 @@
 //! - [`service`] plans the map elements of one Service.
 //! - [`reserved`] defines the frontends that no Service may use.
 //!
-//! The code here only plans. [`skiff_hostnet::nft`] sends the commands to the kernel.
+//! The code here only plans. [`skiff_network_host::nft`] sends the commands to the kernel.
 
 pub mod base;
 mod expr;
@@ -56,11 +56,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value as Json, json};
-use skiff_hostnet::nft::{self, Table};
+use skiff_network_host::nft::{self, Table};
 use skiff_util::ip::Family;
 
 use crate::view::Protocol;
-pub use skiff_hostnet::nft::{Hook, Rule};
+pub use skiff_network_host::nft::{Hook, Rule};
 
 /// The maximum number of clients that session affinity tracks for each endpoint. Further clients
 /// are served without affinity. A set of this size needs 8 MiB of kernel memory.
@@ -70,7 +70,7 @@ const MAX_AFFINITY_CLIENTS: u32 = 65_536;
 pub const TABLE: &str = "skiff-proxy";
 
 /// The bit of the packet mark that requests masquerading. Kubernetes uses the same bit.
-pub const MASQUERADE_MARK: u32 = skiff_hostnet::nft::expr::SERVICE_MARK;
+pub const MASQUERADE_MARK: u32 = skiff_network_host::nft::expr::SERVICE_MARK;
 
 /// The type of a frontend. Clients reach a Service either at a specific address, or at a port that
 /// is open on every node.

@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use skiff_hostnet::local;
+use skiff_network_host::local;
 
 use super::Key;
 use super::service::NodeContext;

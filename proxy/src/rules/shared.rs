@@ -16,8 +16,8 @@ use std::collections::HashMap;
 
 use ipnet::IpNet;
 use serde_json::Value as Json;
-use skiff_hostnet::local_sets::is_local;
-use skiff_hostnet::nft::expr::{comes_from, goto, has_ports, matches, meta, verdict};
+use skiff_network_host::local_sets::is_local;
+use skiff_network_host::nft::expr::{comes_from, goto, has_ports, matches, meta, verdict};
 use skiff_util::ip::Family;
 
 use super::expr::{dnat_to_endpoint_from_maps, mark_packet, rules_for_random_choice};

@@ -1,5 +1,5 @@
 #![cfg_attr(not(test), no_main)]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    skiff_gateway::fuzzing::hop(data);
+    skiff_gateway_dataplane::fuzzing::hop(data);
 });

@@ -2,5 +2,5 @@
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     skiff_gateway_control::fuzzing::routes(data);
-    skiff_gateway::fuzzing::edge(data);
+    skiff_gateway_dataplane::fuzzing::edge(data);
 });

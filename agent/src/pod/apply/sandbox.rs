@@ -17,7 +17,7 @@ use skiff_api::messages::RUNTIME_CLASS;
 use skiff_api::pod::{spec, uid};
 use skiff_api::reasons;
 use skiff_client::Api;
-use skiff_pod_network::HostPort;
+use skiff_network_pods::HostPort;
 
 use super::super::api::{Tokens, VolumeSourceLookup};
 use super::super::container;

@@ -30,7 +30,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::{Value, json};
-use skiff_pod_network::HostPort;
+use skiff_network_pods::HostPort;
 use skiff_test_needs::scaled;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;

@@ -25,8 +25,8 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 use skiff_api::shared_volume::NFS_PORT;
-use skiff_hostnet::nft::expr::{dnat, header, ip, matches, meta, verdict};
-use skiff_hostnet::nft::{self, Hook, NftError, Table};
+use skiff_network_host::nft::expr::{dnat, header, ip, matches, meta, verdict};
+use skiff_network_host::nft::{self, Hook, NftError, Table};
 use skiff_util::ip::Family;
 
 use super::state::State;

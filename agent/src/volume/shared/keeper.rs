@@ -25,8 +25,8 @@ use serde_json::Value;
 use skiff_api::shared_volume::{Access, Assignment, Client, Held, Report, Used};
 use skiff_api::volume::size_limit;
 use skiff_api::volume_transfer::{Transfer, blocked};
-use skiff_hostnet::nft;
-use skiff_hostnet::notices::TableNotices;
+use skiff_network_host::nft;
+use skiff_network_host::notices::TableNotices;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::warn;
 

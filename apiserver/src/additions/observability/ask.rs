@@ -16,12 +16,12 @@ use http_body_util::{BodyExt, Limited};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use skiff_api::scheduling::Explanation;
-use skiff_observability::facts::{Facts, Wanted};
-use skiff_observability::kind::Kind;
-use skiff_observability::trace::{
+use skiff_diagnosis::facts::{Facts, Wanted};
+use skiff_diagnosis::kind::Kind;
+use skiff_diagnosis::trace::{
     Answers, Clock, Elsewhere, ObservedPod, PodObservations, PodQuestion, Questions,
 };
-use skiff_observability::traffic::{Report, Reports, Revisions};
+use skiff_diagnosis::traffic::{Report, Reports, Revisions};
 use tokio::time::timeout;
 
 use super::permissions::Permission;

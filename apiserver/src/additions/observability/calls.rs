@@ -1,7 +1,7 @@
 //! Fetches what a trace needs to follow the calls of its pods: the nodes' observations, the objects
 //! of other namespaces, and the data about the called applications.
 //!
-//! `skiff_observability::trace::CallGraph` decides what is needed. This module checks the user's
+//! `skiff_diagnosis::trace::CallGraph` decides what is needed. This module checks the user's
 //! permissions for each namespace separately, so a trace shows nothing that the user may not read.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,9 +9,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use skiff_observability::cluster::{Cluster, Key};
-use skiff_observability::kind::Kind;
-use skiff_observability::trace::{
+use skiff_diagnosis::cluster::{Cluster, Key};
+use skiff_diagnosis::kind::Kind;
+use skiff_diagnosis::trace::{
     Answers, CallAnswers, CallGraph, CallQuestions, Clock, Questions, Scope,
 };
 use tokio::time::Instant;

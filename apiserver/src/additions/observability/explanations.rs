@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skiff_api::scheduling::Explanation;
-use skiff_observability::trace::PodQuestion;
+use skiff_diagnosis::trace::PodQuestion;
 use tokio::time::{Instant, sleep_until};
 
 const FIRST_PAUSE: Duration = Duration::from_secs(2);

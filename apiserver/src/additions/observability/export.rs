@@ -14,10 +14,10 @@ use http::{Request, Uri, header};
 use jiff::Timestamp;
 use serde_json::Value;
 use skiff_client::chain;
-use skiff_observability::cluster::Key;
-use skiff_observability::kind::Kind;
-use skiff_observability::otlp;
-use skiff_observability::trace::{Diagnosis, Stage, State as StepState, Step};
+use skiff_diagnosis::cluster::Key;
+use skiff_diagnosis::kind::Kind;
+use skiff_diagnosis::otlp;
+use skiff_diagnosis::trace::{Diagnosis, Stage, State as StepState, Step};
 
 use super::TraceAndDashboardService;
 use super::ask::DiagnosticDataFetcher;

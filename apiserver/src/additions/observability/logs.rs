@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use skiff_observability::cluster::{Cluster, Key};
-use skiff_observability::kind::Kind;
+use skiff_diagnosis::cluster::{Cluster, Key};
+use skiff_diagnosis::kind::Kind;
 use tokio::time::Instant;
 
 use super::PACKET_POLL_PERIOD;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use skiff_observability::cluster::{Cluster, Key, Version};
-use skiff_observability::kind::Kind;
-use skiff_observability::reader::ObjectReader;
+use skiff_diagnosis::cluster::{Cluster, Key, Version};
+use skiff_diagnosis::kind::Kind;
+use skiff_diagnosis::reader::ObjectReader;
 use skiff_store::{Entry, Event, KeyRange, Revision, StoreError, Watch};
 use skiff_util::panics::{Work, spawn_blocking};
 

@@ -32,8 +32,8 @@ use std::time::Duration;
 use axum::body::Body;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Response, StatusCode};
-use skiff_observability::kind::Kind;
-use skiff_observability::{page, state_metrics};
+use skiff_diagnosis::kind::Kind;
+use skiff_diagnosis::{page, state_metrics};
 use skiff_util::panics::{Work, guard, spawn_blocking};
 use tokio::sync::{Semaphore, mpsc};
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skiff_observability::kind::Kind;
+use skiff_diagnosis::kind::Kind;
 
 use crate::authz::Attributes;
 use crate::error::ApiError;

@@ -20,9 +20,9 @@ use futures::FutureExt;
 use futures::future::{Fuse, FusedFuture};
 use http::Response;
 use serde_json::json;
-use skiff_observability::kind::Kind;
-use skiff_observability::picture;
-use skiff_observability::trace::Answers;
+use skiff_diagnosis::kind::Kind;
+use skiff_diagnosis::picture;
+use skiff_diagnosis::trace::Answers;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 

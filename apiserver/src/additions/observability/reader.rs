@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_observability::kind::Kind;
-use skiff_observability::reader::{
+use skiff_diagnosis::kind::Kind;
+use skiff_diagnosis::reader::{
     CLUSTER_RESOURCES, NAMESPACED_RESOURCES, ObjectReader, ResourceName,
 };
 use skiff_store::StoreError;

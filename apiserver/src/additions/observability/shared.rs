@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
-use skiff_observability::facts::PodFacts;
-use skiff_observability::trace::PodObservations;
-use skiff_observability::traffic::{Report, Revisions};
+use skiff_diagnosis::facts::PodFacts;
+use skiff_diagnosis::trace::PodObservations;
+use skiff_diagnosis::traffic::{Report, Revisions};
 use skiff_util::panics::{Work, guard};
 use tokio::sync::oneshot;
 use tokio::time::Instant;

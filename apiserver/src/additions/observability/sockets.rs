@@ -8,8 +8,8 @@ use axum::body::Body;
 use http::Response;
 use skiff_api::meta;
 use skiff_api::untyped::text;
-use skiff_observability::facts::{Listening, Wanted};
-use skiff_observability::kind::Kind;
+use skiff_diagnosis::facts::{Listening, Wanted};
+use skiff_diagnosis::kind::Kind;
 
 use super::TraceOrDashboardRequest;
 use super::ask::DiagnosticDataFetcher;

@@ -11,9 +11,9 @@ use futures::FutureExt;
 use futures::future::{Fuse, FusedFuture};
 use http::Response;
 use kube::Client;
-use skiff_observability::cluster::Key;
-use skiff_observability::kind::Kind;
-use skiff_observability::trace::{
+use skiff_diagnosis::cluster::Key;
+use skiff_diagnosis::kind::Kind;
+use skiff_diagnosis::trace::{
     Answers, CallQuestions, Clock, DEFAULT_PODS, Diagnosis, LogSources, Questions, Scope, Trace,
 };
 use tokio::sync::mpsc;

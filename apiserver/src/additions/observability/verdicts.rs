@@ -13,11 +13,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use skiff_observability::cluster::{Cluster, Key};
-use skiff_observability::picture;
-use skiff_observability::trace::{Answers, DEFAULT_PODS, MAX_NODES, Questions, Scope};
-use skiff_observability::traffic::Revisions;
-use skiff_observability::verdicts::{self, Verdict};
+use skiff_diagnosis::cluster::{Cluster, Key};
+use skiff_diagnosis::picture;
+use skiff_diagnosis::trace::{Answers, DEFAULT_PODS, MAX_NODES, Questions, Scope};
+use skiff_diagnosis::traffic::Revisions;
+use skiff_diagnosis::verdicts::{self, Verdict};
 
 /// The dashboard diagnoses its objects in batches (rounds). This is the maximum time for choosing
 /// the objects of one batch. A batch is also complete when it reaches the limit on pods or on

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use skiff_observability::slow::Progress;
+use skiff_diagnosis::slow::Progress;
 
 use super::ComponentPauser;
 

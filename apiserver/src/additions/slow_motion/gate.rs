@@ -11,7 +11,7 @@ use http::request::Parts;
 use http::{Response, StatusCode, header};
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, text};
-use skiff_observability::slow::{AGENTS, CONTROLLERS, ObjectName, SCHEDULER, diff, seen};
+use skiff_diagnosis::slow::{AGENTS, CONTROLLERS, ObjectName, SCHEDULER, diff, seen};
 
 use super::ComponentPauser;
 use super::queue::Outcome;

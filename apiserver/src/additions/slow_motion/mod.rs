@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 
 use http::Method;
 use serde_json::{Value, json};
-use skiff_observability::slow::{PARTS, PATH};
+use skiff_diagnosis::slow::{PARTS, PATH};
 use skiff_store::KeyRange;
 
 use crate::additions::scheduling::SchedulingExplainer;

@@ -21,7 +21,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use skiff_observability::slow::{AGENTS, ObjectName, PATH, Progress, Step, seen, sources};
+use skiff_diagnosis::slow::{AGENTS, ObjectName, PATH, Progress, Step, seen, sources};
 
 use super::ComponentPauser;
 use super::queue::ActionTicket;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skiff_observability::slow::{ObjectName, Progress, Step};
+use skiff_diagnosis::slow::{ObjectName, Progress, Step};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::timeout;
 

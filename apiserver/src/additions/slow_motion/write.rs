@@ -4,7 +4,7 @@
 
 use serde_json::Value;
 use skiff_api::untyped::{items, text};
-use skiff_observability::slow::{AGENTS, ObjectName, SCHEDULER, Step, seen, sources};
+use skiff_diagnosis::slow::{AGENTS, ObjectName, SCHEDULER, Step, seen, sources};
 use skiff_store::KeyRange;
 
 use super::CurrentPass;

@@ -18,7 +18,7 @@ use http::request::Parts;
 use http::{Method, Response, StatusCode, Uri, header};
 use serde_json::{Value, json};
 use skiff_api::untyped::truthy;
-use skiff_observability::slow::{Mode, PATH, Progress};
+use skiff_diagnosis::slow::{Mode, PATH, Progress};
 
 use super::{ApiService, ServerState};
 use crate::admission::Recorder;

@@ -45,7 +45,7 @@ pub(super) const PATH: &str = "/skiff/streams";
 const PROTOCOL: &str = "v1.streams.skiff";
 /// The paths that the socket serves although they are not resources.
 const DASHBOARD_STREAMS: [&str; 4] =
-    ["/skiff/picture", "/skiff/trace", raft::PATH, skiff_observability::slow::PATH];
+    ["/skiff/picture", "/skiff/trace", raft::PATH, skiff_diagnosis::slow::PATH];
 
 /// The maximum number of sockets that one user may have open on one master. A whole class may share
 /// one account.

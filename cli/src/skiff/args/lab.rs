@@ -1,7 +1,7 @@
 //! Additional commands and flags of `skiff lab`.
 
 use clap::{Arg, Args, Command, Subcommand};
-use skiff_observability::slow::PARTS;
+use skiff_diagnosis::slow::PARTS;
 
 use super::Machines;
 

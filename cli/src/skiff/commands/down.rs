@@ -146,7 +146,7 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
 /// Warns about saved firewall files that would restore Skiff's rules at the next boot. No agent
 /// would replace those rules, so they would keep claiming the ports of Services and pods.
 fn warn_of_saved_firewall_rules() {
-    for file in skiff_pod_network::firewall::saved_copies() {
+    for file in skiff_network_pods::firewall::saved_copies() {
         let file = file.display();
         eprintln!("skiff: warning: {file} has a copy of Skiff's rules; save the firewall again");
     }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use anyhow::Context;
 use clap::Parser;
-use skiff_mesh::Config;
+use skiff_mesh_node::Config;
 
 /// Run a node's mesh proxy; the cluster runs this in its own pods
 #[derive(Debug, Parser)]
@@ -40,5 +40,5 @@ pub(crate) async fn run(args: MeshArgs) -> anyhow::Result<()> {
     let client = skiff_client::connect_in_pod(cluster)?;
     let config = Config { node: args.node_name, addresses: args.address, pod: args.pod_name };
     let stop = Box::pin(super::gateway::stop_signal()?);
-    skiff_mesh::run(client, config, stop).await.context("the mesh cannot run")
+    skiff_mesh_node::run(client, config, stop).await.context("the mesh cannot run")
 }

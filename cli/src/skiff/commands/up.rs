@@ -65,7 +65,7 @@ async fn run_master_and_node(
     // its own address. With IPv6, the address is always added. The host's connections to DNS and to
     // the API server then have a source address that never changes.
     if address == known_ips.family().offline() || address.is_ipv6() {
-        let added = skiff_pod_network::add_offline_address(known_ips.family()).await;
+        let added = skiff_network_pods::add_offline_address(known_ips.family()).await;
         added.context("cannot give this machine an address; connect it to a network")?;
     }
     terminal::record_waiting_for("the store and a quorum of masters");

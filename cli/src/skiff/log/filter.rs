@@ -24,8 +24,8 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("skiff_cli::skiff::scheduled_backups", "skiff_apiserver::additions::scheduled_backups"),
     ("skiff_cli::skiff::volume_restore", "skiff_lifecycle::backup::deliver"),
     ("skiff_cli::skiff::master::volume_restore", "skiff_lifecycle::backup::deliver"),
-    ("skiff_gateway::policy", "skiff_gateway::filters"),
-    ("skiff_gateway::proxy", "skiff_gateway::server"),
+    ("skiff_gateway_dataplane::policy", "skiff_gateway_dataplane::filters"),
+    ("skiff_gateway_dataplane::proxy", "skiff_gateway_dataplane::server"),
     ("skiff_proxy::dns::forward", "skiff_proxy::dns::upstream"),
 ];
 
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn moved_and_shared_modules_follow_their_old_and_their_new_names() {
-        let veth = "skiff_pod_network::veth";
+        let veth = "skiff_network_pods::veth";
         let watches = "skiff_client::reflector";
         let otlp = "skiff_apiserver::additions::observability::otlp";
         let runner = "skiff_controllers::framework::runner";
@@ -167,8 +167,16 @@ mod tests {
             ("info,skiff_agent::network::veth=debug", veth, "debug"),
             ("info,skiff_agent::network::routes=debug", veth, "info"),
             ("info,skiff_agent=debug,skiff_pod_network=error", veth, "error"),
-            ("info,skiff_gateway::proxy=debug", "skiff_gateway::server::listen", "debug"),
-            ("info,skiff_gateway::policy=off", "skiff_gateway::filters::jwt", "off"),
+            (
+                "info,skiff_gateway_dataplane::proxy=debug",
+                "skiff_gateway_dataplane::server::listen",
+                "debug",
+            ),
+            (
+                "info,skiff_gateway_dataplane::policy=off",
+                "skiff_gateway_dataplane::filters::jwt",
+                "off",
+            ),
             ("info,skiff_apiserver::observe=off", otlp, "off"),
             ("info,skiff_apiserver::observability=off", otlp, "off"),
             ("info,skiff_controllers::runner=debug", runner, "debug"),

@@ -118,7 +118,7 @@ pub(super) fn start_agent_and_proxy(
     let client = cluster.client.clone();
     let proxied_rx = ready_rx.clone();
     supervisor.spawn_restarting("load balancers", move |cancel| {
-        skiff_pod_network::announcer::run(name.clone(), client.clone(), proxied_rx.clone(), cancel)
+        skiff_network_pods::announcer::run(name.clone(), client.clone(), proxied_rx.clone(), cancel)
     });
     let client = cluster.client;
     supervisor.spawn_restarting("proxy", move |cancel| {

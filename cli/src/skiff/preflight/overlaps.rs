@@ -10,9 +10,9 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use ipnet::IpNet;
 use skiff_client::machine_problems;
-use skiff_hostnet::survey::{self, Used, overlap};
 use skiff_lifecycle::disk;
 use skiff_lifecycle::ranges::Ranges;
+use skiff_network_host::survey::{self, Used, overlap};
 
 use crate::skiff::args::ClusterArgs;
 

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use skiff_observability::slow::{Mode, PATH};
+use skiff_diagnosis::slow::{Mode, PATH};
 
 use crate::skiffctl::shared::connect::Session;
 

@@ -11,8 +11,8 @@ use futures::{StreamExt, stream};
 use http::Request;
 use skiff_api::gateway::{ADMIN_PORT, NAME, NAMESPACE, POD_LABEL};
 use skiff_api::untyped::items;
-use skiff_gateway::server::TOKEN_HEADER;
-use skiff_gateway::telemetry::{ConsumerStats, Explanation, Question, RouteStats, Stats};
+use skiff_gateway_dataplane::server::TOKEN_HEADER;
+use skiff_gateway_dataplane::telemetry::{ConsumerStats, Explanation, Question, RouteStats, Stats};
 
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::percent_encode;

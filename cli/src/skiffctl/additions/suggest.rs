@@ -1,7 +1,7 @@
 //! Suggests which object the user probably meant, when `trace` or `why` cannot find an object.
 
 use futures::future::join_all;
-use skiff_observability::names::nearest;
+use skiff_diagnosis::names::nearest;
 
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::{Kind, percent_encode};

@@ -11,8 +11,8 @@ use anyhow::{Context, anyhow, bail};
 use clap::Args;
 use futures::{AsyncBufReadExt, StreamExt};
 use jiff::tz::TimeZone;
-use skiff_observability::kind::Kind;
-use skiff_observability::trace::{Diagnosis, Excerpt, Stage, State, Step};
+use skiff_diagnosis::kind::Kind;
+use skiff_diagnosis::trace::{Diagnosis, Excerpt, Stage, State, Step};
 use skiff_util::advice::{complete, complete_remedy};
 
 use crate::skiffctl::FAILED;

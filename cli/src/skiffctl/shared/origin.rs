@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use skiff_api::catalogue::Outline;
 use skiff_api::shape::{self, Struct};
 use skiff_api::untyped::text;
-use skiff_observability::names::nearest;
+use skiff_diagnosis::names::nearest;
 use skiff_text::yaml::mistakes::{self, Written};
 
 use super::discover::Kind;

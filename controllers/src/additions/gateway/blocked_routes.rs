@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skiff_api::gateway::{NAME, NAMESPACE, versions};
 use skiff_client::{Api, watch_any_version};
-use skiff_observability::blocked_routes::{self, BlockedRoute, Objects, REASON, ROUTE_RESOURCES};
+use skiff_diagnosis::blocked_routes::{self, BlockedRoute, Objects, REASON, ROUTE_RESOURCES};
 use tokio::sync::Notify;
 
 use crate::framework::cache::{Cache, CacheOptions, RECONNECT_DELAYS};

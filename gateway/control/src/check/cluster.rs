@@ -12,7 +12,9 @@ use skiff_api::gateway::{NAMESPACE, NGINX_DEFAULTS};
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 use skiff_client::Change;
-use skiff_gateway::table::{ConfigError, ConfigResult, Protocol, Routes, Serves, invalid};
+use skiff_gateway_dataplane::table::{
+    ConfigError, ConfigResult, Protocol, Routes, Serves, invalid,
+};
 
 use super::{Effect, Input, Name, Report, policies};
 use crate::ingress::Ingresses;

@@ -5,7 +5,7 @@
 //! into `skiffctl`.
 
 use serde_json::Value;
-use skiff_gateway::table::{ConfigError, Upstream};
+use skiff_gateway_dataplane::table::{ConfigError, Upstream};
 
 use super::cluster::SimulatedCluster;
 use crate::isolation::{NamespaceIsolation, Purpose};

@@ -11,7 +11,7 @@
 use std::collections::HashSet;
 
 use http::StatusCode;
-use skiff_gateway::table::{Filter, Route};
+use skiff_gateway_dataplane::table::{Filter, Route};
 
 use super::advice::USE_NGINX_DEFAULTS_ADVICE;
 use super::cluster::{SimulatedCluster, TranslatedIngresses, paths_with_hosts};

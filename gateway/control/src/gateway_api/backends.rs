@@ -1,7 +1,7 @@
 //! Resolves the `backendRefs` of a route to the backends that receive its requests.
 
 use serde_json::Value;
-use skiff_gateway::table::{Backend, ConfigError, ConfigResult, Upstream, Within as _};
+use skiff_gateway_dataplane::table::{Backend, ConfigError, ConfigResult, Upstream, Within as _};
 
 use super::gateway::Gateway;
 use super::route::RouteRules;

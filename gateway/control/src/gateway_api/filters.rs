@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use http::{HeaderValue, StatusCode};
 use serde_json::Value;
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::{
     AuthTarget, ConfigResult, Cors, ExternalAuth, Filter, HeaderEdits, PathRewrite, Redirect,
     invalid,
 };

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 use skiff_api::gateway::CONTROLLER;
-use skiff_gateway::table::Certificate;
+use skiff_gateway_dataplane::table::Certificate;
 
 use super::listener::{self, AllowedNamespaces, Listener};
 use crate::json::Json as _;

@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use skiff_gateway::table::{self, Policy, Port, Protocol, Routes, Serves, StreamRoute};
+use skiff_gateway_dataplane::table::{self, Policy, Port, Protocol, Routes, Serves, StreamRoute};
 
 use super::GatewayApi;
 use super::gateway::Gateway;

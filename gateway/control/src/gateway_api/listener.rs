@@ -6,7 +6,7 @@ use serde_json::Value;
 use skiff_api::gateway::authority::{self, HOSTS_OPTION};
 use skiff_api::reasons;
 use skiff_api::selector::LabelSelector;
-use skiff_gateway::table::{ClientValidation, ConfigResult, Policy, ServerTls, invalid};
+use skiff_gateway_dataplane::table::{ClientValidation, ConfigResult, Policy, ServerTls, invalid};
 
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};

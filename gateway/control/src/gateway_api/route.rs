@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_api::reasons;
-use skiff_gateway::table::{Route, StreamRoute};
+use skiff_gateway_dataplane::table::{Route, StreamRoute};
 
 use super::backends::BackendClient;
 use super::gateway::{Gateway, parent_gateway_of};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::StatusCode;
 use serde_json::Value;
 use skiff_api::gateway::short_hash;
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::{
     Affinity, Condition, ConfigResult, Filter, Match, PathMatch, Pattern, Retry, Route,
     StreamRoute, Timeouts, ValueMatch,
 };

@@ -9,7 +9,7 @@ use std::time::Duration;
 use http::StatusCode;
 use ipnet::IpNet;
 use skiff_api::reasons;
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::{
     ConfigError, ConfigResult, Filter, Policy, RateLimit, Route, Template, Within as _, invalid,
     parse_range,
 };

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use base64::prelude::*;
 use serde_json::{Value, json};
 use skiff_client::Change;
-use skiff_gateway::table::{Route, Serves, StreamRoute};
+use skiff_gateway_dataplane::table::{Route, Serves, StreamRoute};
 
 use crate::kind::Kind;
 use crate::tests::closed::{RequestOutcome, simulate_request};

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_api::reasons;
-use skiff_gateway::table::snippet::{Compiler, Text};
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::snippet::{Compiler, Text};
+use skiff_gateway_dataplane::table::{
     ConfigError, ConfigResult, Policy, Route, Template, Within as _, invalid,
 };
 

@@ -8,9 +8,11 @@
 use std::sync::Arc;
 
 use http::header::{AUTHORIZATION, HeaderName};
-use skiff_gateway::table::snippet::{Compiler, Context, Directive, Snippet};
-use skiff_gateway::table::traffic::{Access, Addresses};
-use skiff_gateway::table::{BasicAuth, ConfigResult, Filter, HeaderEdits, Policy, Route, invalid};
+use skiff_gateway_dataplane::table::snippet::{Compiler, Context, Directive, Snippet};
+use skiff_gateway_dataplane::table::traffic::{Access, Addresses};
+use skiff_gateway_dataplane::table::{
+    BasicAuth, ConfigResult, Filter, HeaderEdits, Policy, Route, invalid,
+};
 
 use super::access::secret_in_same_namespace;
 use super::annotations::Annotations;
@@ -182,7 +184,7 @@ fn read_basic_auth(annotations: &mut Annotations<'_>) -> ConfigResult<Option<Bas
 
 #[cfg(test)]
 mod tests {
-    use skiff_gateway::telemetry::{Question, explain};
+    use skiff_gateway_dataplane::telemetry::{Question, explain};
 
     use crate::kind::Kind;
     use crate::tests::Cluster;

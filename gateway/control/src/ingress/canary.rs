@@ -2,7 +2,7 @@
 //! requests for a path of the main Ingress.
 
 use http::HeaderName;
-use skiff_gateway::table::{Backend, Condition, Pattern, Route, ValueMatch, invalid};
+use skiff_gateway_dataplane::table::{Backend, Condition, Pattern, Route, ValueMatch, invalid};
 
 use super::annotations::Annotations;
 use crate::problem::Effect;

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_gateway::table::{Certificate, ConfigResult, ServerTls, Within as _, invalid};
+use skiff_gateway_dataplane::table::{Certificate, ConfigResult, ServerTls, Within as _, invalid};
 
 use super::sites::{
     Conflicts, IngressesByHost, Site, covering_wildcard, is_wildcard_or_empty, record_conflict,

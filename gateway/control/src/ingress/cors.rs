@@ -3,8 +3,8 @@
 //! An Ingress with Skiff's defaults uses the same CORS filter as the Gateway API. An Ingress with
 //! the defaults of ingress-nginx uses nginx directives that behave like ingress-nginx.
 
-use skiff_gateway::table::Cors;
-use skiff_gateway::table::snippet::Directive;
+use skiff_gateway_dataplane::table::Cors;
+use skiff_gateway_dataplane::table::snippet::Directive;
 
 use super::annotations::Annotations;
 use crate::problem::Effect;

@@ -5,8 +5,8 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skiff_gateway::table::traffic::{Balance, Delivery, Failover};
-use skiff_gateway::table::{ConfigResult, Policy, Route, invalid};
+use skiff_gateway_dataplane::table::traffic::{Balance, Delivery, Failover};
+use skiff_gateway_dataplane::table::{ConfigResult, Policy, Route, invalid};
 
 use super::annotations::{Annotations, parse_annotation_value};
 use crate::settings::IngressDefaults;

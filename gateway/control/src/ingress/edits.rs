@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use http::{HeaderValue, StatusCode};
 use serde_json::json;
-use skiff_gateway::table::snippet::{Compiler, Context, Directive, Snippet, Text};
-use skiff_gateway::table::traffic::{Compression, Edits, Mirror};
-use skiff_gateway::table::{ConfigError, ConfigResult, Upstream, Within as _, invalid};
+use skiff_gateway_dataplane::table::snippet::{Compiler, Context, Directive, Snippet, Text};
+use skiff_gateway_dataplane::table::traffic::{Compression, Edits, Mirror};
+use skiff_gateway_dataplane::table::{ConfigError, ConfigResult, Upstream, Within as _, invalid};
 
 use super::annotations::{Annotations, Variables};
 use crate::isolation::Purpose;
@@ -356,7 +356,9 @@ mod tests {
             let data = format!("data: {{{settings}}}");
             cluster.put(Kind::ConfigMap, "kube-system/skiff-gateway", &data);
             let listener = &cluster.model.frontends[0].ports[0].listeners()[0];
-            let skiff_gateway::table::Serves::Http(routes) = &listener.serves else { panic!() };
+            let skiff_gateway_dataplane::table::Serves::Http(routes) = &listener.serves else {
+                panic!()
+            };
             let mut policies = routes.iter().flat_map(|route| &route.policies);
             let compression =
                 policies.find_map(|policy| policy.traffic.as_ref()?.edits.compression.as_ref());
@@ -366,7 +368,7 @@ mod tests {
 
     #[test]
     fn annotations_have_the_variables_of_snippets() {
-        use skiff_gateway::telemetry::{Question, explain};
+        use skiff_gateway_dataplane::telemetry::{Question, explain};
 
         for (annotations, expected) in [
             ("rewrite-target=http://o.x/of/$ingress_name", "/of/i"),

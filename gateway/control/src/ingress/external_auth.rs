@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use http::{HeaderName, StatusCode};
-use skiff_gateway::table::snippet::{Directive, Text};
-use skiff_gateway::table::traffic::{AuthCache, Subrequest, SubrequestOptions};
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::snippet::{Directive, Text};
+use skiff_gateway_dataplane::table::traffic::{AuthCache, Subrequest, SubrequestOptions};
+use skiff_gateway_dataplane::table::{
     AuthTarget, ConfigResult, ExternalAuth, Template, Upstream, Within as _, invalid,
 };
 

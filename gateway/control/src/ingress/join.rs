@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use skiff_api::reasons;
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::{
     Filter, Listener, PathMatch, Policy, Route, Routes, Serves, StreamRoute, host_patterns,
 };
 

@@ -30,7 +30,7 @@ mod options;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use skiff_gateway::table::{Listener, Port, Protocol, Serves};
+use skiff_gateway_dataplane::table::{Listener, Port, Protocol, Serves};
 
 use self::certificates::IngressTls;
 use self::sites::Conflicts;

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use skiff_gateway::table::traffic::ClientCertificate;
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::traffic::ClientCertificate;
+use skiff_gateway_dataplane::table::{
     AltName, Authorities, ClientTls, ConfigResult, Pattern, Policy, Route, Template, Trust,
     Within as _, invalid,
 };

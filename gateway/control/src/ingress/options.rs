@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use http::StatusCode;
-use skiff_gateway::table::traffic::Edits;
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::traffic::Edits;
+use skiff_gateway_dataplane::table::{
     Affinity, ClientTls, ConfigError, ConfigResult, Filter, PathRewrite, Policy, Route, Template,
     invalid,
 };

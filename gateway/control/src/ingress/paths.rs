@@ -9,7 +9,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use skiff_gateway::table::{ConfigResult, Match, PathMatch, Pattern, Route};
+use skiff_gateway_dataplane::table::{ConfigResult, Match, PathMatch, Pattern, Route};
 
 use crate::settings::IngressDefaults;
 

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use skiff_api::reasons;
-use skiff_gateway::table::{ConfigResult, invalid};
+use skiff_gateway_dataplane::table::{ConfigResult, invalid};
 
 use super::translate::{HostPlan, IngressPlan};
 use crate::kind::ObjectKey;

@@ -2,7 +2,7 @@
 
 use base64::prelude::*;
 use serde_json::{Value, json};
-use skiff_gateway::table::Serves;
+use skiff_gateway_dataplane::table::Serves;
 
 use crate::kind::Kind;
 use crate::tests::closed::{RequestOutcome, simulate_request};

@@ -9,7 +9,7 @@ use skiff_api::gateway::{
     CLASS_ANNOTATION, DEFAULT_CLASS_ANNOTATION, IngressClass, serves_ingress,
 };
 use skiff_api::meta;
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::{
     Backend, ConfigError, ConfigResult, Filter, Match, PathMatch, PathRewrite, Pattern, Policy,
     Redirect, Route, Upstream, Within as _, invalid,
 };

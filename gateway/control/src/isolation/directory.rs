@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use serde_json::Value;
 use skiff_api::gateway::{HOST_PORTS, MANAGED_BY, NAME, POD_ADDRESSES, SLICE_MANAGED_BY};
 use skiff_api::meta;
-use skiff_gateway::table::{ConfigResult, invalid};
+use skiff_gateway_dataplane::table::{ConfigResult, invalid};
 
 use super::audience::allowed_source_ranges;
 use super::{BackendPermissions, Purpose};

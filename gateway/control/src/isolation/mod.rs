@@ -24,7 +24,9 @@ use parking_lot::RwLock;
 use serde_json::{Value, json};
 use skiff_api::gateway::references::permits;
 use skiff_api::meta;
-use skiff_gateway::table::{Address, AllowedClients, ConfigResult, Fence, Upstream, invalid};
+use skiff_gateway_dataplane::table::{
+    Address, AllowedClients, ConfigResult, Fence, Upstream, invalid,
+};
 
 use self::audience::Audience;
 use self::directory::{AddressDirectory, GatewayExposure};

@@ -1,6 +1,6 @@
 //! Tests of the backend address checks that translations add to backends.
 
-use skiff_gateway::table::{Fence, Protocol, Serves, Upstream};
+use skiff_gateway_dataplane::table::{Fence, Protocol, Serves, Upstream};
 
 use super::{NamespaceIsolation, Purpose};
 use crate::kind::Kind;

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use serde_json::Value;
-use skiff_gateway::table::{Address, Endpoints};
+use skiff_gateway_dataplane::table::{Address, Endpoints};
 
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};

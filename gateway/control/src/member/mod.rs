@@ -20,7 +20,7 @@ use kube::Client;
 use skiff_api::gateway::{NAME, NAMESPACE};
 use skiff_api::mesh::RUNNING;
 use skiff_api::meta;
-use skiff_gateway::table::{ClientTls, Dial, Dialler};
+use skiff_gateway_dataplane::table::{ClientTls, Dial, Dialler};
 use skiff_mesh_identity::directory::{Directory, PATIENCE};
 use skiff_mesh_identity::{Certificates, Held};
 use tokio::net::TcpSocket;

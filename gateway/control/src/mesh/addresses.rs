@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde_json::Value;
-use skiff_gateway::table::{Address, Endpoint};
+use skiff_gateway_dataplane::table::{Address, Endpoint};
 use skiff_mesh_identity::directory::{Directory, Workload};
 
 use super::port_router::PortRouter;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_gateway::table::{Policy, Route, StreamRoute};
+use skiff_gateway_dataplane::table::{Policy, Route, StreamRoute};
 use skiff_mesh_identity::directory::Workload;
 
 use crate::json::Json as _;

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 
 use serde_json::Value;
-use skiff_gateway::table::{Address, ConfigResult, Endpoints, Fence, Upstream, invalid};
+use skiff_gateway_dataplane::table::{Address, ConfigResult, Endpoints, Fence, Upstream, invalid};
 use skiff_mesh_identity::directory::Directory;
 
 use super::attachment::{Selector, selects_pod};

@@ -10,8 +10,8 @@ use http::request::Parts;
 use serde_json::Value;
 use skiff_api::mesh::ISTIO_LABEL;
 use skiff_client::Change;
-use skiff_gateway::table::traffic::{Caller, Guards};
-use skiff_gateway::table::{Address, AppProtocol, Backend, Filter, Route};
+use skiff_gateway_dataplane::table::traffic::{Caller, Guards};
+use skiff_gateway_dataplane::table::{Address, AppProtocol, Backend, Filter, Route};
 use skiff_mesh_identity::directory::Directory;
 
 use super::model::MeshModel;

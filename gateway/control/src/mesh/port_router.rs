@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use skiff_gateway::table::{AppProtocol, Backend, Destination, Endpoints, Match, Route, Routes};
+use skiff_gateway_dataplane::table::{
+    AppProtocol, Backend, Destination, Endpoints, Match, Route, Routes,
+};
 use skiff_mesh_identity::directory::Workload;
 
 use super::attachment::RouteAttachment;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use skiff_api::reasons;
 use skiff_api::untyped::Place as _;
-use skiff_gateway::table::{AppProtocol, Policy};
+use skiff_gateway_dataplane::table::{AppProtocol, Policy};
 
 use super::attachment::{RouteAttachment, Selector};
 use super::endpoints::EndpointLists;

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_gateway::table::traffic::Balance;
-use skiff_gateway::table::{AppProtocol, Endpoints, Policy, Template};
+use skiff_gateway_dataplane::table::traffic::Balance;
+use skiff_gateway_dataplane::table::{AppProtocol, Endpoints, Policy, Template};
 use skiff_mesh_identity::directory::Workload;
 
 use super::attachment::{Selector, parse_selector, selects_pod};

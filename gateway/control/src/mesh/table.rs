@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use skiff_gateway::table::{AppProtocol, Destination, Policy};
+use skiff_gateway_dataplane::table::{AppProtocol, Destination, Policy};
 use skiff_mesh_identity::directory::Workload;
 
 use super::addresses::ServiceAddressIndex;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use skiff_client::Change;
-use skiff_gateway::table::{AppProtocol, Backend, Destination};
+use skiff_gateway_dataplane::table::{AppProtocol, Backend, Destination};
 use skiff_mesh_identity::directory::{Directory, Workload};
 
 use super::Table;
@@ -609,7 +609,7 @@ fn other_processes_learn_the_last_selector_from_the_status() {
 
 #[test]
 fn a_policy_without_its_service_exempts_no_pod_from_mutual_tls() {
-    use skiff_gateway::table::traffic::MutualTls;
+    use skiff_gateway_dataplane::table::traffic::MutualTls;
 
     let mut mesh = TestMesh::new();
     let permissive = policy_for_db("uid", &Value::Null).replace("Strict", "Permissive");

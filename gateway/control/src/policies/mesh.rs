@@ -10,8 +10,8 @@ use std::sync::{Arc, LazyLock};
 
 use serde_json::{Map, Value};
 use skiff_api::messages::DOES_NOT_EXIST;
-use skiff_gateway::table::Policy;
-use skiff_gateway::table::traffic::{Balance, MutualTls};
+use skiff_gateway_dataplane::table::Policy;
+use skiff_gateway_dataplane::table::traffic::{Balance, MutualTls};
 
 use super::selections::{LastKnownServiceSelectors, ServiceSelectorAndPorts};
 use super::{Policies, PolicyTarget};

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_api::mesh::policy;
-use skiff_gateway::table::traffic::translate_with_error;
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::traffic::translate_with_error;
+use skiff_gateway_dataplane::table::{
     AltName, Certificate, ClientTls, ConfigError, ConfigResult, Policy, Trust, invalid,
 };
 

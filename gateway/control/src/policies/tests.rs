@@ -1,6 +1,6 @@
 //! Tests of TrafficPolicies that target Services and namespaces.
 
-use skiff_gateway::table::traffic::{Caller, Guards};
+use skiff_gateway_dataplane::table::traffic::{Caller, Guards};
 
 use super::*;
 use crate::tests::{Cluster, key};

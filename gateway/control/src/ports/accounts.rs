@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use skiff_api::meta;
-use skiff_gateway::table::host_patterns;
+use skiff_gateway_dataplane::table::host_patterns;
 
 use super::PortAndHostAssignments;
 use super::cluster_hosts::ClusterHosts;

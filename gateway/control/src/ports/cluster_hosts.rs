@@ -11,7 +11,7 @@
 use std::collections::HashSet;
 
 use skiff_api::gateway::{INGRESS_SERVICE, service_name};
-use skiff_gateway::table::host_patterns;
+use skiff_gateway_dataplane::table::host_patterns;
 
 use crate::kind::Kind;
 use crate::objects::WatchedObjects;

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use skiff_gateway::table::{Listener, Serves, Share, Source, host_patterns};
+use skiff_gateway_dataplane::table::{Listener, Serves, Share, Source, host_patterns};
 
 use super::{PortAndHostAssignments, PortRequest};
 use crate::gateway_api::GatewayApi;

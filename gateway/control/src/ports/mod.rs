@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::mem::discriminant;
 use std::sync::Arc;
 
-use skiff_gateway::table::{Port, Protocol, Share};
+use skiff_gateway_dataplane::table::{Port, Protocol, Share};
 
 pub(crate) use self::accounts::Accounts;
 pub(crate) use self::holders::{HOLDS, PortAndHostAssignments};

@@ -18,7 +18,7 @@ use skiff_api::gateway::{MANAGED_BY, NAME, NAMESPACE, SLICE_MANAGED_BY, short_ha
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 use skiff_api::{messages, reasons};
-use skiff_gateway::table::Port;
+use skiff_gateway_dataplane::table::Port;
 
 use super::{GatewayPod, PlannedWrite, WritePlanner, node_of};
 use crate::isolation::audience::{

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use http::HeaderName;
 use ipnet::IpNet;
-use skiff_gateway::server::Edge;
+use skiff_gateway_dataplane::server::Edge;
 
 use super::Settings;
 

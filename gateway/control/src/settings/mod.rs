@@ -17,7 +17,7 @@ use ipnet::IpNet;
 use serde_json::Value;
 use skiff_api::gateway::{NAME, NAMESPACE, NGINX_DEFAULTS};
 use skiff_api::meta;
-use skiff_gateway::table::parse_range;
+use skiff_gateway_dataplane::table::parse_range;
 
 use self::keys::Form;
 pub(crate) use self::keys::can_reject_requests;

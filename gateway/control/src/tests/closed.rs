@@ -19,8 +19,8 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
-use skiff_gateway::table::Table;
-use skiff_gateway::telemetry::{Question, explain};
+use skiff_gateway_dataplane::table::Table;
+use skiff_gateway_dataplane::telemetry::{Question, explain};
 
 use super::Cluster;
 use crate::kind::Kind;

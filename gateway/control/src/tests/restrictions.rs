@@ -7,7 +7,7 @@
 
 use serde_json::{Value, json};
 use skiff_client::Change;
-use skiff_gateway::table::Protocol;
+use skiff_gateway_dataplane::table::Protocol;
 
 use super::closed::{RequestOutcome, simulate_request};
 use super::{Cluster, condition_reasons, key, named_object};

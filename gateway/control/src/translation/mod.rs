@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skiff_api::gateway::{CLASS, INGRESS_SERVICE, NAMESPACE, service_name, service_type};
-use skiff_gateway::table::Port;
+use skiff_gateway_dataplane::table::Port;
 
 pub(crate) use self::hosts::{HostOwners, HostRequest, RefusedHosts, Subdomains};
 use crate::isolation::audience::{Audience, allowed_source_ranges, source_ranges_of_frontend};

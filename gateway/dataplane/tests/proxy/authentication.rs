@@ -3,7 +3,7 @@
 
 use base64::prelude::*;
 use ring::hmac;
-use skiff_gateway::table::snippet::{Compiler, Context, Text};
+use skiff_gateway_dataplane::table::snippet::{Compiler, Context, Text};
 
 use crate::harness::*;
 

@@ -5,8 +5,8 @@
 //! that client.
 
 use rcgen::{CertificateParams, CertifiedIssuer, DistinguishedName, DnType, KeyPair};
-use skiff_gateway::table::snippet::{Compiler, Context};
-use skiff_gateway::table::traffic::ClientCertificate;
+use skiff_gateway_dataplane::table::snippet::{Compiler, Context};
+use skiff_gateway_dataplane::table::traffic::ClientCertificate;
 
 use crate::harness::*;
 

@@ -1,7 +1,7 @@
 //! Tests how requests are delivered to a backend: buffering, timeouts, diallers, the ejection of
 //! endpoints, and waking a Deployment that was scaled to zero.
 
-use skiff_gateway::table::traffic::Delivery;
+use skiff_gateway_dataplane::table::traffic::Delivery;
 use tokio::net::TcpSocket;
 
 use crate::harness::*;

@@ -2,7 +2,7 @@
 //! responses and tunnels.
 
 use bytes::Bytes;
-use skiff_gateway::server::Edge;
+use skiff_gateway_dataplane::server::Edge;
 
 use crate::harness::*;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UdpSocket;
 
-use skiff_gateway::server::Options;
-use skiff_gateway::table::*;
+use skiff_gateway_dataplane::server::Options;
+use skiff_gateway_dataplane::table::*;
 
 use crate::harness::*;
 

@@ -1,7 +1,7 @@
 //! Tests nginx configuration snippets, custom error pages and the mirroring of requests.
 
-use skiff_gateway::table::snippet::{Compiler, Context, Text};
-use skiff_gateway::table::traffic::{Edits, Mirror};
+use skiff_gateway_dataplane::table::snippet::{Compiler, Context, Text};
+use skiff_gateway_dataplane::table::traffic::{Edits, Mirror};
 
 use crate::harness::*;
 

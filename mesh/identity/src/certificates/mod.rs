@@ -23,7 +23,7 @@ use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
 use skiff_api::untyped::text;
 use skiff_client::{Api, chain};
-use skiff_gateway::table::{Certificate, MeshIdentity};
+use skiff_gateway_dataplane::table::{Certificate, MeshIdentity};
 use skiff_util::clock::WallTimer;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};

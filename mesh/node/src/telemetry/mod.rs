@@ -26,8 +26,8 @@ mod tests;
 
 use std::sync::Arc;
 
+pub use skiff_diagnosis::mesh::Side;
 use skiff_mesh_identity::directory::Directory;
-pub use skiff_observability::mesh::Side;
 
 /// Collects the telemetry of one mesh proxy: metrics, tracing spans, and live streams of request
 /// events, which are called taps.

@@ -5,9 +5,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use http::request::Parts;
-use skiff_gateway::telemetry::observer::{Flow, Memo, Observer, Outcome, Totals};
+use skiff_diagnosis::mesh::tap::{Event, Http};
+use skiff_gateway_dataplane::telemetry::observer::{Flow, Memo, Observer, Outcome, Totals};
 use skiff_mesh_identity::directory::Workload;
-use skiff_observability::mesh::tap::{Event, Http};
 
 use crate::telemetry::sighting::{self, ClientAndServer, TrafficOutcome};
 use crate::telemetry::spans::SpanIds;

@@ -24,9 +24,9 @@ use hyper_util::server::conn::auto;
 use rustls::ServerConfig;
 use skiff_api::gateway::MESH_METRICS_SOCKET;
 use skiff_api::mesh::{self, ADMIN_PORT, METRICS_PORT};
-use skiff_gateway::server::{Proxy, offer_report};
+use skiff_diagnosis::mesh::tap::Filter;
+use skiff_gateway_dataplane::server::{Proxy, offer_report};
 use skiff_http::{Executor, Stream};
-use skiff_observability::mesh::tap::Filter;
 use skiff_util::panics::{Work, guard, spawn_blocking};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
@@ -148,7 +148,7 @@ impl PortServer {
         };
         let stream = TlsAcceptor::from(tls).accept(stream).await.ok()?;
         let leaf = stream.get_ref().1.peer_certificates()?.first()?;
-        let caller = match skiff_gateway::table::spiffe_id(leaf)? {
+        let caller = match skiff_gateway_dataplane::table::spiffe_id(leaf)? {
             id if id == skiff_api::mesh::MASTER => Caller::Master,
             id if id == mesh::spiffe_id(mesh::NAMESPACE, mesh::NAME) => Caller::MeshProxy,
             _ => return None,

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use skiff_observability::mesh::{Labels, Side};
+use skiff_diagnosis::mesh::{Labels, Side};
 use skiff_util::metrics::Family;
 
 use crate::telemetry::series::{LATENCY_BUCKET_BOUNDS, SeriesTable};

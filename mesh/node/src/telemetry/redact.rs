@@ -7,7 +7,7 @@
 use http::HeaderMap;
 use http::header::HOST;
 use http::request::Parts;
-use skiff_observability::mesh::tap::Http;
+use skiff_diagnosis::mesh::tap::Http;
 
 const HIDDEN: &str = "***";
 const HARMLESS_HEADERS: &str = "accept accept-encoding accept-language accept-ranges age allow b3 \

@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use skiff_gateway::telemetry::observer;
-use skiff_observability::mesh::{Counts, Labels, MAX_WINDOW_SECONDS, Series, Totals};
+use skiff_diagnosis::mesh::{Counts, Labels, MAX_WINDOW_SECONDS, Series, Totals};
+use skiff_gateway_dataplane::telemetry::observer;
 
 use crate::telemetry::sighting::{SeriesKey, TrafficOutcome};
 

@@ -7,10 +7,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use skiff_api::{gateway, mesh};
-use skiff_gateway::table::Address;
-use skiff_gateway::telemetry::observer::{Flow, Outcome};
+use skiff_diagnosis::mesh::{Labels, Name, Security, Side};
+use skiff_gateway_dataplane::table::Address;
+use skiff_gateway_dataplane::telemetry::observer::{Flow, Outcome};
 use skiff_mesh_identity::directory::Workload;
-use skiff_observability::mesh::{Labels, Name, Security, Side};
 
 /// The gRPC status codes that count as server errors: `UNKNOWN`, `DEADLINE_EXCEEDED`,
 /// `UNIMPLEMENTED`, `INTERNAL`, `UNAVAILABLE` and `DATA_LOSS`.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use skiff_observability::mesh::tap::{Event, Filter, Line};
+use skiff_diagnosis::mesh::tap::{Event, Filter, Line};
 use tokio::sync::Notify;
 
 /// The maximum number of events in one batch of a live stream of requests. There is a delay before

@@ -15,7 +15,7 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::libc;
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::{LinkAddr, SockaddrStorage};
-use skiff_hostnet::notices::{Interest, RouteNotices};
+use skiff_network_host::notices::{Interest, RouteNotices};
 use tokio::sync::watch;
 use tracing::warn;
 

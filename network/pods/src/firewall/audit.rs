@@ -7,7 +7,7 @@
 use std::io;
 
 use serde_json::Value;
-use skiff_hostnet::nft::objects;
+use skiff_network_host::nft::objects;
 use skiff_util::ip::{Cidrs, Family};
 use tokio::process::Command;
 

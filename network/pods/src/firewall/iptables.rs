@@ -6,7 +6,7 @@
 //! this module cannot translate becomes an unknown match.
 
 use serde_json::{Value, json};
-use skiff_hostnet::nft::expr::{fib, goto, header, ip, jump, matches, meta, prefix, verdict};
+use skiff_network_host::nft::expr::{fib, goto, header, ip, jump, matches, meta, prefix, verdict};
 use skiff_util::ip::Family;
 
 /// Translates the output of `iptables-save` into one nftables listing for each table. Skips the

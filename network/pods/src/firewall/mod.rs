@@ -65,9 +65,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use serde_json::{Value, json};
-use skiff_hostnet::local;
-use skiff_hostnet::nft::expr::{SERVICE_MARK, ip, jump, matches, meta, prefix, verdict};
-use skiff_hostnet::nft::{self, NftError, Table, objects};
+use skiff_network_host::local;
+use skiff_network_host::nft::expr::{SERVICE_MARK, ip, jump, matches, meta, prefix, verdict};
+use skiff_network_host::nft::{self, NftError, Table, objects};
 use skiff_util::ip::{Cidrs, Family};
 use tokio::process::Command;
 use tokio::sync::Notify;

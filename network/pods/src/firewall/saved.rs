@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use skiff_hostnet::nft::Table;
+use skiff_network_host::nft::Table;
 
 use super::MARKED_PACKETS_CHAIN;
 

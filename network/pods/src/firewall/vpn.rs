@@ -11,7 +11,7 @@
 //! opens some ports, and it makes no exception for a VPN's interface.
 
 use serde_json::Value;
-use skiff_hostnet::nft::objects;
+use skiff_network_host::nft::objects;
 
 use super::walk::TableSimulator;
 use super::{

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use serde_json::{Value, json};
-use skiff_hostnet::nft::objects;
+use skiff_network_host::nft::objects;
 
 use super::packet::Packet;
 

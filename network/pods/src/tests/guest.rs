@@ -1,7 +1,7 @@
 //! Tests of the pod network on networks that Skiff does not control: clouds, VPNs, and hosts whose
 //! routes overlap the pod range.
 
-use skiff_hostnet::survey;
+use skiff_network_host::survey;
 use skiff_test_needs::netns::echo;
 use skiff_test_needs::scaled;
 

@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use sha2::{Digest, Sha256};
-use skiff_hostnet::local::loopback;
+use skiff_network_host::local::loopback;
 use skiff_util::ip::Family;
 
 use crate::explain::{Connection, Verdict};

@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use skiff_policy::{Direction, Kind, Name, Table, View, counters, rule_counter};
+use skiff_network_policy::{Direction, Kind, Name, Table, View, counters, rule_counter};
 use skiff_test_needs::{ROOT, scaled, skipped};
 
 use crate::generate::NODES;

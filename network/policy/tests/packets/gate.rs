@@ -10,7 +10,7 @@ use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::client::Body;
 use serde_json::{Value, json};
-use skiff_policy::Gate;
+use skiff_network_policy::Gate;
 use skiff_test_needs::{ROOT, scaled, skipped};
 use tokio_util::sync::CancellationToken;
 
@@ -62,12 +62,12 @@ async fn no_first_packet_of_a_thousand_pods_slips_out() {
         }
     }
     router.enter();
-    let counters = skiff_policy::counters().await.unwrap();
+    let counters = skiff_network_policy::counters().await.unwrap();
     let denied =
         counters.iter().filter(|(name, packets)| name.ends_with("denied") && **packets >= 2);
     assert_eq!(denied.count(), 1000);
-    skiff_policy::teardown().await.unwrap();
-    assert!(skiff_policy::counters().await.unwrap().is_empty());
+    skiff_network_policy::teardown().await.unwrap();
+    assert!(skiff_network_policy::counters().await.unwrap().is_empty());
 }
 
 #[tokio::test]
@@ -115,7 +115,7 @@ async fn a_pod_waits_while_the_api_server_refuses_a_watch() {
     assert!(tokio::time::timeout(scaled(WATCH_LAG * 10), &mut attaching).await.is_err());
     server.refuses_pod_identities.store(false, Ordering::Relaxed);
     attaching.await.unwrap();
-    assert!(!skiff_policy::counters().await.unwrap().is_empty());
+    assert!(!skiff_network_policy::counters().await.unwrap().is_empty());
 }
 
 fn pod(namespace: &str, host: usize) -> Pod {
@@ -147,7 +147,8 @@ impl FakeApiServer {
             }
         });
         let client = kube::Client::new(service, "default");
-        let (gate, task) = skiff_policy::start(test_node("here"), client, CancellationToken::new());
+        let (gate, task) =
+            skiff_network_policy::start(test_node("here"), client, CancellationToken::new());
         tokio::spawn(task);
         (server, gate)
     }

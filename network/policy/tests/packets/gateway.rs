@@ -6,8 +6,8 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use serde_json::json;
-use skiff_hostnet::nft;
-use skiff_policy::{Kind, Table, View};
+use skiff_network_host::nft;
+use skiff_network_policy::{Kind, Table, View};
 use skiff_test_needs::{ROOT, scaled, skipped};
 use skiff_util::ip::Family;
 

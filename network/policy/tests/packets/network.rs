@@ -21,8 +21,8 @@ pub(crate) fn host_addresses(host: usize) -> [IpAddr; 2] {
 
 /// Describes a test node. The UID of each test pod is its host number, so the interface of host 1
 /// is `skiff1`.
-pub(crate) fn test_node(name: &str) -> skiff_policy::Node {
-    skiff_policy::Node {
+pub(crate) fn test_node(name: &str) -> skiff_network_policy::Node {
+    skiff_network_policy::Node {
         name: name.to_owned(),
         addresses: vec![[192, 0, 2, 1].into()],
         cluster_dns: [10, 96, 0, 10].into(),

@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use serde_json::json;
-use skiff_policy::{Kind, Table, View};
+use skiff_network_policy::{Kind, Table, View};
 use skiff_test_needs::{ROOT, skipped};
 
 use crate::cache::pod;

@@ -15,7 +15,9 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
-use skiff_policy::{Connection, Direction, Kind, Name, Pod, Protocol, Table, Verdict, View};
+use skiff_network_policy::{
+    Connection, Direction, Kind, Name, Pod, Protocol, Table, Verdict, View,
+};
 use skiff_test_needs::{ROOT, scaled, search_size, skipped};
 use socket2::{Domain, Socket, Type};
 
@@ -67,7 +69,7 @@ async fn packets_follow_the_specification() {
             }
         }
         // Reading the counters checks that `nft` can also list the rules that it has loaded.
-        skiff_policy::counters().await.unwrap();
+        skiff_network_policy::counters().await.unwrap();
         crate::network::assert_rules_load_at_boot();
         let pods: Vec<_> = cluster.pods.iter().filter_map(Pod::read).collect();
         for (from, family) in (0..=POD_COUNT).flat_map(|from| [(from, 0), (from, 1)]) {

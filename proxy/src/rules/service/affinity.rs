@@ -25,7 +25,7 @@ use std::net::SocketAddr;
 
 use ipnet::IpNet;
 use serde_json::json;
-use skiff_hostnet::nft::expr::{dnat, goto, has_ports, ip, matches, verdict};
+use skiff_network_host::nft::expr::{dnat, goto, has_ports, ip, matches, verdict};
 use skiff_util::ip::Family;
 
 use super::TrafficPolicy;

@@ -25,8 +25,8 @@
 //!
 //! A similar chain protects an API server that listens only on the loopback.
 
-use skiff_hostnet::local_sets::is_local;
-use skiff_hostnet::nft::expr::{comes_from, matches, meta, verdict};
+use skiff_network_host::local_sets::is_local;
+use skiff_network_host::nft::expr::{comes_from, matches, meta, verdict};
 use skiff_util::ip::Family;
 
 use super::NodeContext;

@@ -5,7 +5,7 @@ use serde_json::Value;
 use skiff_api::gateway::{GROUP, POLICY_GROUP};
 use skiff_api::meta;
 use skiff_api::untyped::{items, text};
-use skiff_observability::names::nearest;
+use skiff_diagnosis::names::nearest;
 
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;

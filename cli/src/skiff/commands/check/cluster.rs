@@ -13,7 +13,7 @@ use skiff_api::conditions;
 use skiff_api::messages::BLOCKING_CLAIM;
 use skiff_api::node::{is_hollow, is_ready};
 use skiff_apiserver::members::Group;
-use skiff_pod_network::internal_ips;
+use skiff_network_pods::internal_ips;
 
 use super::finding::{Finding, Level};
 use crate::skiff::certificates::{Certificate, format_time_between};

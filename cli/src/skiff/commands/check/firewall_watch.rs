@@ -10,7 +10,7 @@ use kube::api::ListParams;
 use skiff_agent::cluster_settings;
 use skiff_api::node::HOLLOW;
 use skiff_client::{Api, machine_problems};
-use skiff_pod_network::firewall::left_alone;
+use skiff_network_pods::firewall::left_alone;
 use skiff_util::ip::{Cidrs, Ips};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

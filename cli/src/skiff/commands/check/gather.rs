@@ -15,8 +15,8 @@ use skiff_agent::runtime::engine::{self, Engine};
 use skiff_agent::runtime::program_image;
 use skiff_agent::runtime::shims::Sharing;
 use skiff_agent::{address, selinux};
-use skiff_hostnet::local;
-use skiff_pod_network::{PROBE_PORT, TUNNEL_PORT, features};
+use skiff_network_host::local;
+use skiff_network_pods::{PROBE_PORT, TUNNEL_PORT, features};
 use skiff_util::ip::{Cidrs, Ips};
 
 use super::disk::{measure_disks, nearest_existing_dir};

@@ -16,9 +16,9 @@ use skiff_api::node::is_ready;
 use skiff_api::volume::{class_of_volume, is_home, is_shared, was_created};
 use skiff_api::volume_transfer::blocked;
 use skiff_apiserver::master_reports::Report;
+use skiff_diagnosis::lost_volume::{LostVolume, has_wanted_files};
 use skiff_lifecycle::backup::claim::choose_node_for_volume;
 use skiff_lifecycle::backup::volumes;
-use skiff_observability::lost_volume::{LostVolume, has_wanted_files};
 use tokio::time::timeout;
 
 use super::cluster::ClusterState;

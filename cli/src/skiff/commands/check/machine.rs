@@ -11,8 +11,8 @@ use skiff_agent::cgroup::controllers::Controller;
 use skiff_agent::runtime::engine::Unfit;
 use skiff_agent::runtime::program_image::NO_CA_BUNDLE;
 use skiff_agent::runtime::shims::Sharing;
-use skiff_pod_network::TUNNEL_PORT;
-use skiff_pod_network::features::OPTIONAL_MODULES;
+use skiff_network_pods::TUNNEL_PORT;
+use skiff_network_pods::features::OPTIONAL_MODULES;
 
 use super::disk::{Disk, check_disks};
 use super::finding::{Finding, Level};

@@ -36,10 +36,10 @@ use skiff_agent::address;
 use skiff_agent::cluster_settings;
 use skiff_apiserver::members::Group;
 use skiff_client::Api;
-use skiff_hostnet::local;
-use skiff_hostnet::survey::Used;
 use skiff_lifecycle::ranges::Ranges;
-use skiff_pod_network::{features, internal_ips};
+use skiff_network_host::local;
+use skiff_network_host::survey::Used;
+use skiff_network_pods::{features, internal_ips};
 use skiff_util::ip::{Cidrs, Family, Ips};
 use tokio::time::timeout;
 

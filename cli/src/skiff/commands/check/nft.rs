@@ -1,7 +1,7 @@
 //! Checks that the program `nft` can read the machine's rules. It crashes if a newer `nft` has
 //! created a set.
 
-use skiff_hostnet::nft::{self, CRASH_CAUSE, CRASH_CURE, NftError};
+use skiff_network_host::nft::{self, CRASH_CAUSE, CRASH_CURE, NftError};
 
 use super::finding::Finding;
 

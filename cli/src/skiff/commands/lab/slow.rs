@@ -10,8 +10,8 @@ use anyhow::{anyhow, bail};
 use kube::Client;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use skiff_diagnosis::slow::{Mode, PATH, Progress, Step};
 use skiff_lab::Lab;
-use skiff_observability::slow::{Mode, PATH, Progress, Step};
 use tokio::time::{sleep, timeout};
 
 use super::masters::STATUS_TIMEOUT;

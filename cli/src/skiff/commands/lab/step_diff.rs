@@ -185,7 +185,7 @@ fn parse_diff_lines(diff: &[String]) -> Vec<DiffLine<'_>> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use skiff_observability::slow::diff::between;
+    use skiff_diagnosis::slow::diff::between;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 //! paused component. The output explains the step that has just run, and lists the actions that are
 //! still waiting.
 
-use skiff_observability::slow::{Progress, SCHEDULER, Step};
+use skiff_diagnosis::slow::{Progress, SCHEDULER, Step};
 
 use super::step_diff;
 use crate::console::escape_controls;

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use http::{HeaderValue, Response, StatusCode};
 use kube::client::Body;
-use skiff_observability::page;
+use skiff_diagnosis::page;
 
 use super::response;
 

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use anyhow::Context;
 use clap::Args;
-use skiff_observability::mesh::summary::{Row, Summary};
-use skiff_observability::mesh::{Name, Security};
+use skiff_diagnosis::mesh::summary::{Row, Summary};
+use skiff_diagnosis::mesh::{Name, Security};
 
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::percent_encode;

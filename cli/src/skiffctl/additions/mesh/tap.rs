@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use futures::{AsyncBufReadExt, StreamExt};
-use skiff_observability::mesh::tap::{Event, Line};
-use skiff_observability::mesh::{Name, Side};
+use skiff_diagnosis::mesh::tap::{Event, Line};
+use skiff_diagnosis::mesh::{Name, Side};
 
 use super::stat::{
     VERSION_MISMATCH, format_latency, qualify_with_namespace, replace_type_alias_with_kind,

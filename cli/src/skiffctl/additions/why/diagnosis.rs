@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use skiff_observability::trace::{Diagnosis, State, Step, Trace};
+use skiff_diagnosis::trace::{Diagnosis, State, Step, Trace};
 use skiff_util::advice::{complete, complete_remedy};
 
 use crate::skiffctl::additions::trace::state_symbol;
@@ -20,7 +20,7 @@ pub(crate) async fn fetch_diagnosis(
     kind: &Kind,
     name: &str,
 ) -> anyhow::Result<Diagnosis> {
-    let traced_kind = skiff_observability::kind::Kind::of_resource(&kind.group, &kind.plural);
+    let traced_kind = skiff_diagnosis::kind::Kind::of_resource(&kind.group, &kind.plural);
     anyhow::ensure!(
         traced_kind.is_some_and(|traced_kind| traced_kind.is_traceable()),
         "{} has no diagnosis, because Skiff cannot check this kind of object; run this command \

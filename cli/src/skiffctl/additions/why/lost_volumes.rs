@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::ResourceExt;
 use skiff_api::messages::HOW_TO_RESTORE;
 use skiff_api::node::is_ready;
+use skiff_diagnosis::lost_volume::LostVolume;
+use skiff_diagnosis::trace::State;
 use skiff_lifecycle::backup::volumes;
-use skiff_observability::lost_volume::LostVolume;
-use skiff_observability::trace::State;
 
 use crate::skiffctl::additions::trace::state_symbol;
 use crate::skiffctl::shared::connect::Session;

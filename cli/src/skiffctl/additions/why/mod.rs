@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::Value;
 use skiff_api::scheduling::{Explanation, Verdict};
-use skiff_observability::trace::State;
+use skiff_diagnosis::trace::State;
 
 use super::{routes, suggest};
 use crate::skiffctl::shared::connect::Session;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http::{HeaderValue, StatusCode};
 use serde_json::{Value, json};
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::{
     ConfigResult, Cors, Filter, HeaderEdits, PathRewrite, Policy, Retry, Template, invalid,
 };
 

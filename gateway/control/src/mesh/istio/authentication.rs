@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_gateway::table::Policy;
-use skiff_gateway::table::traffic::MutualTls;
+use skiff_gateway_dataplane::table::Policy;
+use skiff_gateway_dataplane::table::traffic::MutualTls;
 use skiff_mesh_identity::directory::Workload;
 
 use super::fields::{ROOT_NAMESPACE, WarningCollector};

@@ -4,8 +4,8 @@
 //! false in an ALLOW rule, and true in a DENY rule.
 
 use serde_json::Value;
-use skiff_gateway::table::Policy;
-use skiff_gateway::table::traffic::{Attribute, Authorization, Rule};
+use skiff_gateway_dataplane::table::Policy;
+use skiff_gateway_dataplane::table::traffic::{Attribute, Authorization, Rule};
 
 use super::fields::WarningCollector;
 use super::targets::AccessPolicyForSelectedPods;

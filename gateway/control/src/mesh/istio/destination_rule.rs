@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_gateway::table::{ConfigResult, Policy, Upstream, invalid};
+use skiff_gateway_dataplane::table::{ConfigResult, Policy, Upstream, invalid};
 
 use super::ConfigWithWarnings;
 use super::fields::{

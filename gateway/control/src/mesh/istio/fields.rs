@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 pub(super) use skiff_api::mesh::ISTIO_ROOT_NAMESPACE as ROOT_NAMESPACE;
-use skiff_gateway::table::Policy;
-use skiff_gateway::table::traffic::translate;
+use skiff_gateway_dataplane::table::Policy;
+use skiff_gateway_dataplane::table::traffic::translate;
 
 use super::definitions::unknown_fields;
 use crate::json::Json as _;

@@ -8,7 +8,7 @@ use http::header::HOST;
 use http::{HeaderName, Method};
 use regex::escape;
 use serde_json::Value;
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::{
     Condition, ConfigResult, Match, PathMatch, Pattern, ValueMatch, invalid,
 };
 

@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_gateway::table::Policy;
+use skiff_gateway_dataplane::table::Policy;
 use skiff_mesh_identity::directory::Workload;
 
 pub use self::definitions::{companions, definitions, is_own};

@@ -9,8 +9,8 @@ use serde_json::Value;
 use skiff_api::gateway;
 use skiff_api::mesh::policy::selects_istio_gateway;
 use skiff_api::messages::DOES_NOT_EXIST;
-use skiff_gateway::table::Policy;
-use skiff_gateway::table::traffic::{Attribute, Authorization, Rule};
+use skiff_gateway_dataplane::table::Policy;
+use skiff_gateway_dataplane::table::traffic::{Attribute, Authorization, Rule};
 use skiff_mesh_identity::directory::Workload;
 
 use super::fields::{ROOT_NAMESPACE, WarningCollector};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use http::request::Parts;
 use serde_json::json;
-use skiff_gateway::table::traffic::{Balance, Caller, Guards};
-use skiff_gateway::table::{Filter, Route};
+use skiff_gateway_dataplane::table::traffic::{Balance, Caller, Guards};
+use skiff_gateway_dataplane::table::{Filter, Route};
 
 use super::{definitions, fields, is_own};
 use crate::kind::Kind::{

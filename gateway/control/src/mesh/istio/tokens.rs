@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_gateway::table::traffic::translate;
-use skiff_gateway::table::{ConfigResult, Policy};
+use skiff_gateway_dataplane::table::traffic::translate;
+use skiff_gateway_dataplane::table::{ConfigResult, Policy};
 
 use super::fields::WarningCollector;
 use super::targets::{AccessPolicyForSelectedPods, PODS_REFUSE_EVERYTHING};

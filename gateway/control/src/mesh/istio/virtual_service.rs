@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::StatusCode;
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_gateway::table::{
+use skiff_gateway_dataplane::table::{
     AppProtocol, Backend, ConfigResult, Filter, Match, Policy, Route, StreamRoute, Timeouts,
     Upstream, invalid,
 };

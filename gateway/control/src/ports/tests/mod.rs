@@ -7,7 +7,7 @@ mod clients;
 use base64::prelude::*;
 use serde_json::json;
 use skiff_client::Change;
-use skiff_gateway::table::{Protocol, Table};
+use skiff_gateway_dataplane::table::{Protocol, Table};
 
 use crate::check::upgrade::find_problems;
 use crate::isolation::audience::{GATEWAY_RANGES_ANNOTATION, SOURCE_RANGES_ANNOTATION};

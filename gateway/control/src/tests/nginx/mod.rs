@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use base64::prelude::*;
 use serde_json::{Value, json};
 use skiff_api::gateway::SLICE_MANAGED_BY;
-use skiff_gateway::server::{Options, Proxy};
+use skiff_gateway_dataplane::server::{Options, Proxy};
 use skiff_test_needs::scaled;
 
 use super::Cluster;

@@ -8,8 +8,8 @@ use std::os::fd::OwnedFd;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use skiff_gateway::server::{Hop, Peer, Serving, Side};
-use skiff_gateway::telemetry::observer::{self, Flow, Observer};
+use skiff_gateway_dataplane::server::{Hop, Peer, Serving, Side};
+use skiff_gateway_dataplane::telemetry::observer::{self, Flow, Observer};
 use tokio::sync::watch;
 
 use crate::harness::*;

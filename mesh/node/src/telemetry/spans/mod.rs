@@ -17,8 +17,8 @@ use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
 use skiff_api::mesh::{NAME, NAMESPACE};
 use skiff_client::{Api, Change, Delays, Reflector, chain, watch_with};
+use skiff_diagnosis::mesh::tap::Event;
 use skiff_mesh_identity::warn_seldom;
-use skiff_observability::mesh::tap::Event;
 use tokio::sync::Notify;
 use tracing::warn;
 

@@ -8,10 +8,10 @@ use axum::body::Body;
 use http::header::{CONTENT_TYPE, HOST};
 use http::{Request, Uri};
 use serde_json::{Value, json};
+use skiff_diagnosis::mesh::Side;
+use skiff_diagnosis::mesh::tap::Event;
+use skiff_diagnosis::otlp::attribute;
 use skiff_http::{Stream, Trust};
-use skiff_observability::mesh::Side;
-use skiff_observability::mesh::tap::Event;
-use skiff_observability::otlp::attribute;
 use tokio::net::TcpStream;
 
 use super::context::{self, SpanIds};

@@ -5,7 +5,7 @@
 //! rules do not carry Skiff's comment, because they belong to the administrator. So `skiff down`
 //! does not remove them.
 
-use skiff_pod_network::firewall::{Obstacle, Tool};
+use skiff_network_pods::firewall::{Obstacle, Tool};
 
 use super::flows::{AcceptRule, RequiredTraffic};
 use super::without_duplicates;

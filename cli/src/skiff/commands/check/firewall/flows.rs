@@ -6,9 +6,9 @@ use ipnet::IpNet;
 use skiff_api::gateway::ADMIN_PORT;
 use skiff_api::mesh;
 use skiff_api::shared_volume::NFS_PORT;
-use skiff_hostnet::local;
-use skiff_pod_network::firewall::Packet;
-use skiff_pod_network::{PROBE_PORT, TUNNEL_PORT};
+use skiff_network_host::local;
+use skiff_network_pods::firewall::Packet;
+use skiff_network_pods::{PROBE_PORT, TUNNEL_PORT};
 use skiff_util::ip::{Cidrs, Family};
 
 /// The firewall check tests all kinds of traffic for at most this many other machines of the

@@ -7,7 +7,7 @@ mod fix;
 mod flows;
 
 use skiff_api::gateway::ADMIN_PORT;
-use skiff_pod_network::firewall::Firewall;
+use skiff_network_pods::firewall::Firewall;
 
 use super::finding::{Finding, Level};
 use fix::TrafficBlockedByFirewall;
@@ -137,7 +137,7 @@ fn without_duplicates<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T
 
 #[cfg(test)]
 mod tests {
-    use skiff_pod_network::firewall::{Obstacle, Tool};
+    use skiff_network_pods::firewall::{Obstacle, Tool};
 
     use super::*;
 

@@ -10,8 +10,8 @@ use kube::api::ListParams;
 use serde_json::Value;
 use skiff_api::gateway::{self, NAME, NAMESPACE};
 use skiff_client::Api;
+use skiff_diagnosis::blocked_routes::{self, Objects, ROUTE_RESOURCES};
 use skiff_gateway_control::check::Name;
-use skiff_observability::blocked_routes::{self, Objects, ROUTE_RESOURCES};
 
 use crate::skiff::commands::check::finding::Finding;
 use crate::skiff::commands::check::list_all_objects;

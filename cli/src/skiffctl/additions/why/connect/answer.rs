@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use serde::Serialize;
-use skiff_observability::facts::Listening;
-use skiff_policy::Name;
+use skiff_diagnosis::facts::Listening;
+use skiff_network_policy::Name;
 
 use crate::skiffctl::shared::output::align_columns;
 

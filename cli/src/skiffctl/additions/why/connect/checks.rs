@@ -9,10 +9,10 @@ use anyhow::Context;
 use futures::future::join_all;
 use serde_json::Value;
 use skiff_api::untyped::{items, text};
-use skiff_observability::facts::Listening;
-use skiff_observability::trace::DNS_REMEDY;
-use skiff_policy::{Connection, Direction, Name, Pod, Protocol, Verdict};
-use skiff_policy::{Counters, denied_counter, rule_counter};
+use skiff_diagnosis::facts::Listening;
+use skiff_diagnosis::trace::DNS_REMEDY;
+use skiff_network_policy::{Connection, Direction, Name, Pod, Protocol, Verdict};
+use skiff_network_policy::{Counters, denied_counter, rule_counter};
 
 use super::answer::{ConnectionReport, Endpoint, PolicyCheck};
 use super::resolve::DnsLookup;

@@ -16,7 +16,7 @@ use futures::future::join_all;
 use http::request::Parts;
 use serde_json::Value;
 use skiff_gateway_control::mesh;
-use skiff_policy::{Kind, Pod, Protocol, View};
+use skiff_network_policy::{Kind, Pod, Protocol, View};
 
 use self::answer::ConnectionReport;
 use self::resolve::{ResolvedDestination, address_in_hosts_file};

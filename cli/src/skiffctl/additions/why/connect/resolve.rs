@@ -7,9 +7,9 @@ use anyhow::{Context, bail};
 use serde_json::Value;
 use skiff_api::meta;
 use skiff_api::untyped::{items, text};
-use skiff_observability::dns_names::meanings_of;
-use skiff_observability::names::nearest;
-use skiff_policy::Protocol;
+use skiff_diagnosis::dns_names::meanings_of;
+use skiff_diagnosis::names::nearest;
+use skiff_network_policy::Protocol;
 
 use super::answer::ConnectionReport;
 use super::{ConnectionExplainer, Destination};

@@ -12,9 +12,11 @@ use futures::future::join_all;
 use serde_json::Value;
 use skiff_api::gateway::{MANAGED_BY, NAME};
 use skiff_api::meta;
-use skiff_gateway::table::{Address, Backend, Filter, Policy, Protocol, Serves, Source, Upstream};
 use skiff_gateway_control::check::Name;
 use skiff_gateway_control::{FrontendPortGroup, Kind, ObjectKey, WatchedObjects};
+use skiff_gateway_dataplane::table::{
+    Address, Backend, Filter, Policy, Protocol, Serves, Source, Upstream,
+};
 
 use crate::skiff::commands::check::finding::Finding;
 

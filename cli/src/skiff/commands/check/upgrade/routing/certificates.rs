@@ -9,9 +9,9 @@ use skiff_api::gateway::{NAME, NAMESPACE};
 use skiff_api::meta;
 use skiff_api::untyped::{items, text};
 use skiff_controllers::{can_be_public, certificate_hosts, strip_to_class_and_hosts};
-use skiff_gateway::table::{Serves, host_patterns};
 use skiff_gateway_control::check::Name;
 use skiff_gateway_control::{FrontendPortGroup, Kind, ObjectKey, WatchedObjects};
+use skiff_gateway_dataplane::table::{Serves, host_patterns};
 
 use crate::skiff::commands::check::finding::Finding;
 

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeSet;
 
-use skiff_gateway::table::{PathMatch, Port, Routes, Serves, Source};
 use skiff_gateway_control::FrontendPortGroup;
+use skiff_gateway_dataplane::table::{PathMatch, Port, Routes, Serves, Source};
 
 use crate::skiff::commands::check::finding::Finding;
 

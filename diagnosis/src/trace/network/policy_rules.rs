@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 
 use serde_json::Value;
-use skiff_policy::{Direction, Peers, Protocol, Selector};
+use skiff_network_policy::{Direction, Peers, Protocol, Selector};
 
 use super::{Scope, list_in_namespace};
 use crate::kind::Kind;
@@ -54,7 +54,7 @@ pub(super) struct Rule<'a> {
     pub(super) peers: &'a [Value],
     /// The rule's `ports` as the user wrote them.
     pub(super) ports: &'a Value,
-    enforced: skiff_policy::Rule,
+    enforced: skiff_network_policy::Rule,
 }
 
 impl<'a> IsolatingPolicies<'a> {
@@ -99,7 +99,7 @@ pub(super) fn read_policy_rules<'a>(policy: &'a Object, direction: Direction) ->
         policy,
         peers: direction.peers(rule),
         ports: &rule["ports"],
-        enforced: skiff_policy::Rule::read(rule, direction, &policy.metadata.namespace),
+        enforced: skiff_network_policy::Rule::read(rule, direction, &policy.metadata.namespace),
     };
     list.iter().map(read).collect()
 }

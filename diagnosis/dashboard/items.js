@@ -3,7 +3,7 @@
 import { follow, lines } from "./api.js";
 
 /**
- * An item of observability/src/picture.rs, with the parts of its id.
+ * An item of diagnosis/src/picture.rs, with the parts of its id.
  * @typedef {{
  *   id: string, kind: string, namespace: string, name: string, state: string, text?: string, owner?: string,
  *   node?: string, targets?: string[], images?: string[], revision?: string, created?: number,

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use skiff_api::gateway::{self, GROUP, NAME, NAMESPACE, POD_LABEL, POLICY_GROUP};
 use skiff_api::meta;
 use skiff_api::untyped::items;
-use skiff_policy::{Connection, Direction, Kind, Protocol, Verdict, View};
+use skiff_network_policy::{Connection, Direction, Kind, Protocol, Verdict, View};
 
 /// The reason of the Event about a [`BlockedRoute`].
 pub const REASON: &str = "BlockedByNetworkPolicy";
@@ -216,10 +216,10 @@ fn explain_denial(
     let number = target_port(port, pod)?;
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     let connection = Connection {
-        pod: &skiff_policy::Pod::read(&json!(pod))?,
+        pod: &skiff_network_policy::Pod::read(&json!(pod))?,
         direction: Direction::Ingress,
         peer_address: pod.status.as_ref()?.host_ip.as_ref()?.parse().ok()?,
-        peer: Some(&skiff_policy::Pod::imaginary_gateway_pod()),
+        peer: Some(&skiff_network_policy::Pod::imaginary_gateway_pod()),
         protocol: Protocol::parse(protocol)?,
         port: number.try_into().ok()?,
     };

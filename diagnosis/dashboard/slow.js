@@ -6,7 +6,7 @@ import { rightsChanges } from "./rights.js";
 import { pointTo } from "./spotlight.js";
 
 /**
- * The types of observability/src/slow/mod.rs.
+ * The types of diagnosis/src/slow/mod.rs.
  * @typedef {Record<"actor" | "action" | "rule" | "file" | "function", string> & {
  *   number: number, saw: string[], diff: string[], finished: boolean, error?: string,
  *   object?: {kind: string, namespace: string, name: string},

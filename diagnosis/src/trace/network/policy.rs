@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 use skiff_api::gateway;
-use skiff_policy::Direction::{Egress, Ingress};
+use skiff_network_policy::Direction::{Egress, Ingress};
 
 use super::policy_rules::{IsolatingPolicies, NAMESPACE_NAME_LABEL, Peer, PolicyRuleMatch, Rule};
 use super::policy_rules::{has_policy_type, read_policy_rules, rules_admit_peer, selector_matches};

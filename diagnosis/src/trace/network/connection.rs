@@ -4,7 +4,7 @@
 use k8s_openapi::api::networking::v1::NetworkPolicyPort;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
-use skiff_policy::Direction;
+use skiff_network_policy::Direction;
 
 use super::policy::{advice_to_use_target_port, format_selector};
 use super::policy_rules::{IsolatingPolicies, NAMESPACE_NAME_LABEL, Peer, PolicyRuleMatch, Rule};

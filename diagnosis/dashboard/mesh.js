@@ -7,7 +7,7 @@ import { DOWN, layOut } from "./layers.js";
 import { may } from "./rights.js";
 
 /**
- * The types of observability/src/mesh/summary.rs.
+ * The types of diagnosis/src/mesh/summary.rs.
  * @typedef {{kind: string, namespace: string, name: string}} Name
  * @typedef {{
  *   source: Name, destination: Name, sourceIdentities: string[], destinationIdentities: string[], security: string,
