@@ -57,7 +57,7 @@ pub(super) struct Agent {
 impl Agent {
     pub(super) fn for_node(objects: &Objects, node: &str) -> Result<Self, ApiError> {
         let object = objects
-            .get("", "nodes", "", node)
+            .get_shared("", "nodes", "", node)
             .ok_or_else(|| ApiError::not_found("", "nodes", node))?;
         let address = agent_address(&object).ok_or_else(|| {
             ApiError::unavailable(format!("node {node} has not reported an address yet"))

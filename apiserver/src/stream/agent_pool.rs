@@ -4,25 +4,36 @@
 //! An agent closes a connection that has been unused for some seconds. So no connection stays open
 //! while nobody is observing.
 
+use std::collections::HashMap;
 use std::error::Error as _;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use axum::body::Body;
 use futures::future::BoxFuture;
 use http::{Request, Response, Uri};
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use skiff_http::Pool;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::agent_connection::Agent;
 use super::tls_connection::TlsConnection;
 use crate::error::{ApiError, internal};
 use crate::stored::Objects;
 
-/// One poll sends up to this many requests to a node at the same time.
-const MAX_IDLE_CONNECTIONS_PER_NODE: usize = 3;
+/// The reports that one poll requests from a node at the same time.
+const REPORTS_PER_NODE: usize = 3;
+/// All traces poll at the same moment. Without this limit, each of their logs would need a new
+/// connection, and all of them would reach the node's Docker at once.
+const CONCURRENT_LOGS_PER_NODE: usize = 2;
+
+/// A request extension for the log that a watched trace reads. The caller limits the time of the
+/// whole read.
+#[derive(Clone, Copy)]
+pub(crate) struct PolledLog;
 
 /// An HTTP client that reuses its connections to agents. The host in its URLs is a node's name.
 pub(super) struct AgentPool(Pool<AgentConnector, Body>);
@@ -30,7 +41,8 @@ pub(super) struct AgentPool(Pool<AgentConnector, Body>);
 impl AgentPool {
     pub(super) fn new(objects: Objects, tls: Arc<rustls::ClientConfig>) -> Self {
         let connector = AgentConnector { objects, tls };
-        Self(skiff_http::limited_pool(connector, MAX_IDLE_CONNECTIONS_PER_NODE))
+        let max_idle = REPORTS_PER_NODE + CONCURRENT_LOGS_PER_NODE;
+        Self(skiff_http::limited_pool(connector, max_idle))
     }
 
     /// Sends a GET request for `path` to `agent`. The caller must limit the wait for the response.
@@ -47,6 +59,26 @@ impl AgentPool {
             Some(cause) => agent.unreachable("request", &cause),
             None => agent.unreachable("request", &error),
         })
+    }
+}
+
+/// The queue of each node whose logs are being read through the pool.
+#[derive(Default)]
+pub(super) struct LogQueues(Mutex<HashMap<String, Weak<Semaphore>>>);
+
+impl LogQueues {
+    /// Waits until few other logs of `node` are being read. Keep the result while reading a log.
+    pub(super) async fn wait_for_turn(&self, node: &str) -> Result<OwnedSemaphorePermit, ApiError> {
+        let queue = {
+            let mut queues = self.0.lock();
+            queues.get(node).and_then(Weak::upgrade).unwrap_or_else(|| {
+                queues.retain(|_, queue| queue.strong_count() > 0);
+                let queue = Arc::new(Semaphore::new(CONCURRENT_LOGS_PER_NODE));
+                queues.insert(node.to_owned(), Arc::downgrade(&queue));
+                queue
+            })
+        };
+        queue.acquire_owned().await.map_err(internal)
     }
 }
 
@@ -92,7 +124,20 @@ impl tower::Service<Uri> for AgentConnector {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
+
+    #[test]
+    fn logs_wait_only_for_other_logs_of_their_node() {
+        let queues = LogQueues::default();
+        let turn = |node| queues.wait_for_turn(node).now_or_never().map(Result::unwrap);
+        let mut turns = Vec::from_iter((0..CONCURRENT_LOGS_PER_NODE).map(|_| turn("a").unwrap()));
+        assert!(turn("a").is_none());
+        assert!(turn("b").is_some());
+        turns.pop();
+        assert!(turn("a").is_some());
+    }
 
     #[test]
     fn each_address_of_a_node_has_its_own_connections() {

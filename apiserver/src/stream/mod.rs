@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use http::{Method, Request, Response, StatusCode};
+use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::Value;
 use skiff_util::panics::{Work, guard};
@@ -34,7 +34,8 @@ use crate::request::info::RequestInfo;
 use crate::stored::Objects;
 use agent_connection::Agent;
 pub(crate) use agent_connection::is_upgrade;
-use agent_pool::AgentPool;
+pub(crate) use agent_pool::PolledLog;
+use agent_pool::{AgentPool, LogQueues};
 pub(crate) use kubelet::MayForwardPorts;
 use target::LogQuery;
 pub(crate) use target::node_of_pod;
@@ -48,6 +49,7 @@ pub struct Streams {
     objects: Objects,
     tls: Arc<rustls::ClientConfig>,
     pool: AgentPool,
+    log_queues: LogQueues,
     tunnels: TaskTracker,
     closing: CancellationToken,
 }
@@ -62,7 +64,8 @@ impl Streams {
         closing: CancellationToken,
     ) -> Self {
         let pool = AgentPool::new(objects.clone(), Arc::clone(&tls));
-        Self { objects, tls, pool, tunnels: TaskTracker::new(), closing }
+        let log_queues = LogQueues::default();
+        Self { objects, tls, pool, log_queues, tunnels: TaskTracker::new(), closing }
     }
 
     /// Waits until all tunnels have closed. Call this after cancelling the `closing` token.
@@ -165,15 +168,22 @@ impl Streams {
         if agent_connection::is_upgrade(request.headers()) {
             return self.open_tunnel(&agent, request, &path).await;
         }
-        let request = Request::builder()
-            .method(Method::GET)
-            .uri(path)
-            .body(Body::empty())
-            .map_err(internal)?;
-        let response = agent.send(&self.tls, request).await?;
+        let mut turn = None;
+        let response = if request.extensions().get::<PolledLog>().is_some() {
+            turn = Some(self.log_queues.wait_for_turn(node).await?);
+            self.pool.get(&agent, &path).await?
+        } else {
+            let request = Request::get(path).body(Body::empty()).map_err(internal)?;
+            agent.send(&self.tls, request).await?
+        };
         match response.status() {
             StatusCode::OK => {
                 let (parts, body) = response.into_parts();
+                let body = body.map_frame(move |frame| {
+                    // The closure owns the turn, so the turn lasts as long as the body.
+                    let _turn = &turn;
+                    frame
+                });
                 let mut client_response = Response::new(Body::new(body));
                 if let Some(content_type) = parts.headers.get(http::header::CONTENT_TYPE) {
                     client_response

@@ -30,6 +30,7 @@ use super::{TraceAndDashboardService, TraceOrDashboardRequest, logs};
 use crate::registry::ObjectRegistry;
 use crate::request::user::UserInfo;
 use crate::stored::object_keys;
+use crate::stream::PolledLog;
 
 /// The time-out while a user waits for the result. It keeps a diagnosis under one second, even if a
 /// node is down.
@@ -291,7 +292,11 @@ impl<'a> DiagnosticDataFetcher<'a> {
         let query = format!("container={container}&previous={previous}&{}", logs::LOG_QUERY);
         let request =
             http::Request::get(format!("/api/v1/namespaces/{namespace}/pods/{pod}/log?{query}"));
-        let request = request.header("user-agent", "skiff-trace").body(Vec::new().into()).ok()?;
+        let mut request =
+            request.header("user-agent", "skiff-trace").body(Vec::new().into()).ok()?;
+        if self.is_stream {
+            request.extensions_mut().insert(PolledLog);
+        }
         let response = self
             .client?
             .send(request)

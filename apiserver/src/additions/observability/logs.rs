@@ -55,9 +55,8 @@ type LogTails = BTreeMap<(String, String), String>;
 ///
 /// A log is read when its pod changes. However, no object changes when a waiting container prints
 /// more output. So a log is read again if it may still grow or did not arrive. Each read costs
-/// a connection to the node and a request to Docker, and programs report most mistakes when they
-/// start. So the first pause is as long as the container has run, and each further pause is three
-/// times as long.
+/// a request to Docker, and programs report most mistakes when they start. So the first pause is as
+/// long as the container has run, and each further pause is three times as long.
 #[derive(Default)]
 pub(super) struct LogReadSchedule(HashMap<(String, String), LastLogRead>);
 
