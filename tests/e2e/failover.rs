@@ -189,6 +189,12 @@ fn a_student_watches_a_failover() {
         winner["raft"]["term"]
     );
     lab.wait("the Event", LIMIT, &["get", "events", "-A"], |events| events.contains(&expected));
+
+    step("the stream goes on without a majority, and a new stream can start");
+    lab.lab(&["kill", others[1]]).ok();
+    read_overview(&stream, |line| line["state"] == "NoMajority");
+    let alone = read_overview(&watch_as_student(), |line| line["state"] == "NoMajority");
+    assert_eq!(roles(&alone), ["Electing"]);
 }
 
 fn raft_members(lab: &Lab) -> Result<Vec<Value>, String> {
