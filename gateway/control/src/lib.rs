@@ -56,7 +56,7 @@ pub use bundled::bundled;
 pub use kind::{Kind, ObjectKey};
 pub use model::GatewayModel;
 pub use objects::WatchedObjects;
-pub use run::{Config, run, run_until_moved};
+pub use run::{Config, run};
 pub use startup_probe::run_startup_probe_if_asked;
 pub use translation::{FrontendPortGroup, key_of_exposing_service};
 pub use upgrade::closed_objects;

@@ -5,16 +5,13 @@
 //! A translation gets other objects only from a `Reader`. The reader records each requested object,
 //! even if the object does not exist. So nobody has to maintain a list of dependencies by hand.
 
-use std::any::Any;
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
-use std::marker::PhantomData;
-
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 use skiff_api::messages::{DOES_NOT_EXIST, HAS_NO_KEY};
 use skiff_gateway_dataplane::table::{ConfigResult, invalid};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use crate::issued::HostCertificates;
 use crate::json::Json as _;
@@ -116,15 +113,11 @@ impl<'a> Reader<'a> {
 }
 
 /// A cache with one translation result (a "plan" of type `T`) for each object of some kinds.
-pub(crate) struct PerObjectConfigCache<T>(BTreeMap<ObjectKey, CachedObjectConfig>, PhantomData<T>);
-
-/// The cached configuration of one object, with its type erased. As a result, the code that stores
-/// and updates the cache is compiled only once, not once for each type of configuration.
-type TypeErasedPlan = Box<dyn Any + Send + Sync>;
+pub(crate) struct PerObjectConfigCache<T>(BTreeMap<ObjectKey, CachedObjectConfig<T>>);
 
 /// The proxy configuration that was computed from one Kubernetes object, with the dependencies of
 /// that result.
-struct CachedObjectConfig {
+struct CachedObjectConfig<T> {
     /// The object's creation time, in seconds since 1970.
     created: i64,
     /// The cached result depends on these objects and lists of objects. Each of them is identified
@@ -132,12 +125,12 @@ struct CachedObjectConfig {
     reads: Box<[u64]>,
     /// The configuration that was computed from the object, or `None` if the object belongs to
     /// another controller.
-    plan: Option<TypeErasedPlan>,
+    plan: Option<Box<T>>,
 }
 
 impl<T> Default for PerObjectConfigCache<T> {
     fn default() -> Self {
-        Self(BTreeMap::new(), PhantomData)
+        Self(BTreeMap::new())
     }
 }
 
@@ -177,7 +170,7 @@ impl<'a> ConfigUpdate<'a> {
     }
 }
 
-impl<T: Any + Send + Sync> PerObjectConfigCache<T> {
+impl<T> PerObjectConfigCache<T> {
     /// Calls `translate` again for each object that was edited or depends on a changed object. Each
     /// of these objects is then marked as changed too. So the results that depend on them are also
     /// computed again.
@@ -187,13 +180,35 @@ impl<T: Any + Send + Sync> PerObjectConfigCache<T> {
         kinds: &[Kind],
         translate: &dyn Fn(&Reader<'_>, &ObjectKey, &Value) -> Option<T>,
     ) {
-        recompute_stale_object_configs(&mut self.0, pass, kinds, &|reader, key, object| {
-            translate(reader, key, object).map(|plan| Box::new(plan) as TypeErasedPlan)
+        let have_settings_changed = pass.edited.contains(&Settings::key());
+        let stale = self.0.iter().filter(|(_, memo)| {
+            have_settings_changed || memo.reads.iter().any(|read| pass.dirty.contains(read))
         });
+        let edited = pass.edited.iter().filter(|key| kinds.contains(&key.kind));
+        for key in BTreeSet::from_iter(stale.map(|(key, _)| key).chain(edited).cloned()) {
+            pass.missing.remove(&key);
+            if let Some(object) = pass.objects.get(&key) {
+                let reader = Reader::new(&key, pass.objects);
+                let plan = translate(&reader, &key, &object.value()).map(Box::new);
+                let missing = reader.missing.into_inner();
+                if !missing.is_empty() {
+                    pass.missing.insert(key.clone(), missing);
+                }
+                let reads = reader.reads.into_inner().into_iter().collect();
+                self.0.insert(
+                    key.clone(),
+                    CachedObjectConfig { created: object.created, reads, plan },
+                );
+            } else {
+                self.0.remove(&key);
+            }
+            pass.invalidate(&key);
+            pass.translated.push(key);
+        }
     }
 
     pub(crate) fn get(&self, key: &ObjectKey) -> Option<&T> {
-        self.0.get(key)?.plan.as_ref()?.downcast_ref()
+        self.0.get(key)?.plan.as_deref()
     }
 
     /// Returns the cached result for `key`, like `get`. It also records the object in `reader` as a
@@ -229,48 +244,10 @@ impl<T: Any + Send + Sync> PerObjectConfigCache<T> {
     }
 }
 
-/// Computes the cached configuration again for each object that was edited or whose dependencies
-/// have changed. This function is separate from the generic method `update`, so that it is compiled
-/// only once.
-fn recompute_stale_object_configs(
-    memos: &mut BTreeMap<ObjectKey, CachedObjectConfig>,
-    pass: &mut ConfigUpdate<'_>,
-    kinds: &[Kind],
-    translate: &dyn Fn(&Reader<'_>, &ObjectKey, &Value) -> Option<TypeErasedPlan>,
-) {
-    let have_settings_changed = pass.edited.contains(&Settings::key());
-    let stale = memos.iter().filter(|(_, memo)| {
-        have_settings_changed || memo.reads.iter().any(|read| pass.dirty.contains(read))
-    });
-    let edited = pass.edited.iter().filter(|key| kinds.contains(&key.kind));
-    for key in BTreeSet::from_iter(stale.map(|(key, _)| key).chain(edited).cloned()) {
-        pass.missing.remove(&key);
-        if let Some(object) = pass.objects.get(&key) {
-            let reader = Reader::new(&key, pass.objects);
-            let plan = translate(&reader, &key, &object.value());
-            let missing = reader.missing.into_inner();
-            if !missing.is_empty() {
-                pass.missing.insert(key.clone(), missing);
-            }
-            let reads = reader.reads.into_inner().into_iter().collect();
-            memos.insert(key.clone(), CachedObjectConfig { created: object.created, reads, plan });
-        } else {
-            memos.remove(&key);
-        }
-        pass.invalidate(&key);
-        pass.translated.push(key);
-    }
-}
-
-fn cached_configs_oldest_first<'a, T: Any>(
-    mut memos: Vec<(&'a ObjectKey, &'a CachedObjectConfig)>,
+fn cached_configs_oldest_first<'a, T>(
+    mut memos: Vec<(&'a ObjectKey, &'a CachedObjectConfig<T>)>,
 ) -> Vec<(&'a ObjectKey, &'a T)> {
-    // This is a function instead of a closure. A closure would have a separate type for each `T`,
-    // so the compiler would generate the sorting code several times.
-    fn creation_time((_, memo): &(&ObjectKey, &CachedObjectConfig)) -> i64 {
-        memo.created
-    }
-    memos.sort_by_key(creation_time);
+    memos.sort_by_key(|(_, memo)| memo.created);
     let memos = memos.into_iter();
-    memos.filter_map(|(key, memo)| Some((key, memo.plan.as_ref()?.downcast_ref()?))).collect()
+    memos.filter_map(|(key, memo)| Some((key, memo.plan.as_deref()?))).collect()
 }

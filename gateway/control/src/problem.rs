@@ -20,7 +20,6 @@ pub(crate) struct Problem {
 
 /// The effect that a configuration problem, or a difference from ingress-nginx, has on requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Effect {
     /// Because of the problem, the gateway rejects the affected requests.
     Closed,

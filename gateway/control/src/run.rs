@@ -63,13 +63,9 @@ pub struct Config {
 
 /// Runs the gateway until the future `stop` has completed and other gateways have taken over. Then
 /// it lets the running requests finish.
-pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -> io::Result<()> {
-    run_until_moved(client, config, stop).await.map(drop)
-}
-
-/// Like [`run`]. If the gateway stops because the node's addresses have changed, this returns the
-/// new addresses.
-pub async fn run_until_moved(
+///
+/// The gateway also stops if the node's addresses change. It then returns the new addresses.
+pub async fn run(
     client: Client,
     config: Config,
     stop: BoxFuture<'static, ()>,

@@ -12,7 +12,6 @@
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
-mod compat;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 
@@ -33,5 +32,3 @@ mod message;
 mod silence;
 mod socket;
 mod stats;
-
-pub use compat::*;

@@ -8,14 +8,12 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpSocket;
-use tokio::sync::oneshot;
 
 use crate::ports::HOLD_SOCKET_PREFIX;
 use crate::rules::{MESH_TTL, PROXY_MARK};
@@ -92,22 +90,10 @@ impl Namespace {
         &self,
         work: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
-        let (output_tx, output_rx) = oneshot::channel();
-        self.run_boxed_inside(Box::pin(async { drop(output_tx.send(work.await)) })).await?;
-        output_rx.await.map_err(io::Error::other)?
-    }
-
-    /// The non-generic part of [`Self::run_in_network_namespace`]. It is compiled only once, instead of once for
-    /// each caller.
-    async fn run_boxed_inside(
-        &self,
-        work: Pin<Box<dyn Future<Output = ()> + Send>>,
-    ) -> io::Result<()> {
         let namespace = self.clone();
         let enter_and_work = move || {
             let _entered = namespace.enter()?;
-            tokio::runtime::Handle::current().block_on(work);
-            Ok(())
+            tokio::runtime::Handle::current().block_on(work)
         };
         tokio::task::spawn_blocking(enter_and_work).await?
     }

@@ -9,7 +9,6 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use crate::telemetry::Telemetry;
 use rand::seq::IndexedRandom as _;
 use skiff_gateway_control::mesh::Table;
 use skiff_gateway_dataplane::table::Address;
@@ -19,6 +18,7 @@ use skiff_mesh_identity::directory::{Directory, PATIENCE, Workload};
 use tokio::sync::watch;
 
 use crate::ranges::ServiceRanges;
+use crate::telemetry::Telemetry;
 
 /// Each pod in the mesh has an nftables rule that lists all Service ports, and refuses connections
 /// to other ports of a Service's address. The rule is left out if the cluster has more Service

@@ -9,7 +9,6 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::telemetry::Side::{Destination, Source};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use skiff_gateway_dataplane::server::{Hop, Proxy, Serving, Side};
@@ -23,6 +22,7 @@ use crate::cluster::Cluster;
 use crate::inbound::InboundConnectionHandler;
 use crate::outbound::{OutboundConnectionHandler, PodDialler};
 use crate::pod::LocalPod;
+use crate::telemetry::Side::{Destination, Source};
 
 /// The delay before the proxy tries again to serve a pod that it could not serve.
 const RETRY_DELAY: Duration = Duration::from_secs(2);

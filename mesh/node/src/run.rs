@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::telemetry::Telemetry;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kube::Client;
@@ -27,6 +26,7 @@ use tracing::info;
 use crate::cluster::Cluster;
 use crate::members::Members;
 use crate::ranges;
+use crate::telemetry::Telemetry;
 
 /// The maximum number of open connections, for all pods of the node together.
 const MAX_CONNECTIONS: usize = 65_536;
@@ -177,9 +177,7 @@ async fn reconcile_until(
         };
         members.update(pods, &ended);
         if let Some((scope, service_ports)) = cluster.destinations_to_redirect() {
-            cluster
-                .link
-                .report_with(Report { scope, ..members.ensure_pods_served() }, service_ports);
+            cluster.link.report(Report { scope, ..members.ensure_pods_served() }, service_ports);
         }
         set_rate_limit_peers(proxy, &cluster.directory.processes(), &config.node);
         // Every arm is cancel-safe.

@@ -37,7 +37,6 @@ const OTHER_CLASS_MESSAGE: &str =
 /// The input for the check of a migration from ingress-nginx to Skiff. It contains the Kubernetes
 /// objects to check, and information about the cluster that will run them.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Input {
     /// The objects to check. They may be of any kind and version, and must have their namespace
     /// set. If objects have no creation time, an earlier position in this list means an older
@@ -67,7 +66,6 @@ pub struct Input {
 
 /// The result of checking Ingresses for a migration from ingress-nginx to Skiff.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Report {
     /// The number of Ingresses that were checked.
     pub ingresses: usize,
@@ -82,7 +80,6 @@ pub struct Report {
 
 /// One difference between the behaviour of Skiff and that of ingress-nginx.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct Finding {
     /// The object that Skiff handles differently from ingress-nginx.
     pub object: Name,

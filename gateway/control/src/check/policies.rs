@@ -20,7 +20,7 @@ pub(super) const SERVER_URL_FIELDS: [&str; 2] = ["/spec/jwt/jwksURL", "/spec/ext
 /// that needs a ReferenceGrant but has none.
 pub(super) fn forbidden_server_errors(reader: &Reader<'_>, policy: &Value) -> Vec<ConfigError> {
     Vec::from_iter(SERVER_URL_FIELDS.into_iter().filter_map(|field| {
-        let (server, _) = Upstream::from_url(policy.pointer(field)?.text()).ok()?;
+        let (server, _) = Upstream::from_url(policy.pointer(field)?.text(), None).ok()?;
         NamespaceIsolation::default()
             .add_address_check(reader, &server, None, Purpose::Authentication)
             .err()

@@ -87,6 +87,7 @@ impl RulesBuilder<'_> {
             request_headers: Some(header_names("allowedHeaders")?),
             response_headers: header_names("allowedResponseHeaders")?,
             signin: None,
+            options: Default::default(),
         })))
     }
 }

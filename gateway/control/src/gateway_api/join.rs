@@ -242,7 +242,7 @@ fn build_listener_routes(
     let owners = owned_hosts
         .map(|(host, keys)| (*host, keys.iter().map(|key| key.namespace.clone()).collect()));
     let reserved = reserved.into_iter().map(|(host, namespace)| (host, vec![namespace]));
-    Serves::Http(Arc::new(Routes::new(http_routes).owned(owners).owned(reserved)))
+    Serves::Http(Arc::new(Routes::new(http_routes, []).owned(owners).owned(reserved)))
 }
 
 /// Returns the `reserved` hosts whose connections would reach a TLS route of the wrong namespace.

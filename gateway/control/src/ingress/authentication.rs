@@ -57,13 +57,11 @@ impl Authentication {
         if basic_auth.is_none() && external.is_none() {
             return Ok(None);
         }
-        let mut access = Access::default();
-        access.external = external;
-        if satisfies_any == Some(true) {
-            let addresses = access.satisfy_any.insert(Addresses::default());
-            addresses.allow = std::mem::take(&mut limits.allow);
-            addresses.deny = std::mem::take(&mut limits.deny);
-        }
+        let satisfy_any = (satisfies_any == Some(true)).then(|| Addresses {
+            allow: std::mem::take(&mut limits.allow),
+            deny: std::mem::take(&mut limits.deny),
+        });
+        let access = Access { external, satisfy_any, ..Access::default() };
         let name = format!("authentication of {}", scope.key);
         let shared =
             policy_with_access(&Policy { name, basic_auth, ..Policy::default() }, access.clone());
@@ -105,7 +103,7 @@ impl Authentication {
             if let Some(external) = &self.access.external {
                 // The backend assumes that these headers come from the authentication service, so a
                 // client must not be able to send them.
-                let snippet = header_clearing_snippet(&external.service.response_headers);
+                let snippet = header_clearing_snippet(&external.response_headers);
                 policy.traffic_mut().edits.snippets.extend(snippet);
             }
             *auth_policy = Arc::new(policy);
@@ -119,8 +117,7 @@ impl Authentication {
             // With basic authentication, the `Authorization` header contains the client's password,
             // so it is removed before the request is forwarded. But keep the header if the external
             // authentication service sets it, because it then contains that service's value.
-            keeps_authorization_header |=
-                external.service.response_headers.contains(&AUTHORIZATION);
+            keeps_authorization_header |= external.response_headers.contains(&AUTHORIZATION);
             if server.adapt_subrequest(scope, external, host)? {
                 *auth_policy = policy_with_access(&self.shared_policy, access);
             }
@@ -169,7 +166,7 @@ fn read_basic_auth(annotations: &mut Annotations<'_>) -> ConfigResult<Option<Bas
         } else {
             scope.reader.decoded_entry(&secret, "auth")?
         };
-        Ok(BasicAuth::with_skipped(realm, &String::from_utf8_lossy(&file))?)
+        BasicAuth::from_htpasswd(realm, &String::from_utf8_lossy(&file))
     })?;
     let (auth, skipped) = auth.ok_or(
         "annotation auth-type needs the annotation auth-secret, which specifies the Secret with \

@@ -28,12 +28,13 @@ pub(super) fn read_delivery_annotations(annotations: &mut Annotations<'_>, route
     // the defaults of ingress-nginx.
     route.timeouts.idle = read.or(Some(DEFAULT_TIMEOUT)).max(send.filter(|_| !is_nginx));
 
-    let mut delivery = Delivery::default();
-    delivery.send_timeout = is_nginx.then(|| send.unwrap_or(DEFAULT_TIMEOUT));
-    delivery.buffers_requests =
-        annotations.flag("proxy-request-buffering").or(is_nginx.then_some(true));
-    delivery.balance = read_load_balancing(annotations);
-    delivery.failover = read_failover(annotations, is_nginx);
+    let delivery = Delivery {
+        send_timeout: is_nginx.then(|| send.unwrap_or(DEFAULT_TIMEOUT)),
+        buffers_requests: annotations.flag("proxy-request-buffering").or(is_nginx.then_some(true)),
+        balance: read_load_balancing(annotations),
+        failover: read_failover(annotations, is_nginx),
+        ..Delivery::default()
+    };
     if delivery.buffers_requests.is_some()
         || delivery.balance.is_some()
         || delivery.failover.is_some()

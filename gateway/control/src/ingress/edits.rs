@@ -327,14 +327,13 @@ fn parse_mirror_url(url: &str, compiler: &Compiler) -> ConfigResult<Mirror> {
     if !(target.is_empty() || starts_with_path) {
         return Err("the host in the URL cannot have variables".into());
     }
-    let mut mirror = Mirror::default();
-    mirror.upstream = Upstream::from_url(&url[..url.len() - target.len()])?.0;
-    mirror.target = compiler.value(if target.is_empty() { "$request_uri" } else { target })?;
-    let name = mirror.upstream.name.as_str();
+    let (upstream, _) = Upstream::from_url(&url[..url.len() - target.len()], None)?;
+    let target = compiler.value(if target.is_empty() { "$request_uri" } else { target })?;
+    let name = upstream.name.as_str();
     let host =
         name.rsplit_once(':').filter(|_| !name.ends_with(']')).map_or(name, |(host, _)| host);
-    mirror.host = Text::parse(host)?;
-    Ok(mirror)
+    let host = Text::parse(host)?;
+    Ok(Mirror { upstream, target, host, omits_body: false })
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::{HeaderName, StatusCode};
 use skiff_gateway_dataplane::table::snippet::{Directive, Text};
-use skiff_gateway_dataplane::table::traffic::{AuthCache, Subrequest, SubrequestOptions};
+use skiff_gateway_dataplane::table::traffic::{AuthCache, SubrequestOptions};
 use skiff_gateway_dataplane::table::{
     AuthTarget, ConfigResult, ExternalAuth, Template, Upstream, Within as _, invalid,
 };
@@ -35,7 +35,7 @@ pub(super) struct AuthServer {
 /// authentication service, and the service's location. Returns `None` if there is no `auth-url`.
 pub(super) fn read_external_auth(
     annotations: &mut Annotations<'_>,
-) -> ConfigResult<Option<(Box<Subrequest>, AuthServer)>> {
+) -> ConfigResult<Option<(Box<ExternalAuth>, AuthServer)>> {
     let Some(url) = annotations.checked("auth-url", Ok)? else { return Ok(None) };
     let is_global = annotations.is_set_by_global_auth("auth-url");
     // If the CA certificate cannot be read, that error is returned last, so that the other
@@ -54,24 +54,16 @@ pub(super) fn read_external_auth(
         request_headers: None,
         response_headers: response_headers.unwrap_or_default(),
         signin: annotations.with("auth-signin", |url| server.variables.parse_template(url)),
+        options: read_subrequest_options(annotations)?,
     };
-    let mut options = SubrequestOptions::default();
-    options.method =
-        annotations.checked("auth-method", |text| parse_annotation_value(&text.to_uppercase()))?;
-    options.headers = read_subrequest_headers(annotations)?;
-    options.redirect_parameter = annotations.parsed("auth-signin-redirect-param");
-    options.escapes_only_target = annotations.dialect == IngressDefaults::Nginx;
-    options.drops_cookies_on_errors = !annotations
-        .flag("auth-always-set-cookie")
-        .unwrap_or(annotations.dialect == IngressDefaults::Skiff);
-    options.cache = read_auth_cache(annotations);
+
     // The gateway always keeps connections alive. Read these annotations only so that they cause no
     // warning.
     for suffix in ["", "-share-vars", "-requests", "-timeout"] {
         annotations.text(&format!("auth-keepalive{suffix}"));
     }
     ca_certificate?;
-    Ok(Some((Subrequest::new(service, options), server)))
+    Ok(Some((Box::new(service), server)))
 }
 
 impl AuthServer {
@@ -80,7 +72,7 @@ impl AuthServer {
     pub(super) fn adapt_subrequest(
         &self,
         scope: TranslationContext<'_>,
-        subrequest: &mut Subrequest,
+        subrequest: &mut ExternalAuth,
         host: &str,
     ) -> ConfigResult<bool> {
         let uses_rule_host = self.split_at_host_variable().is_some();
@@ -90,7 +82,7 @@ impl AuthServer {
                     "annotation auth-url: a URL with $host needs a rule with an exact host".into(),
                 );
             }
-            subrequest.service.upstream = self.resolve_upstream(scope, host)?.0;
+            subrequest.upstream = self.resolve_upstream(scope, host)?.0;
         }
         // Give each path its own cache, because the authentication service may decide differently
         // for each path.
@@ -120,7 +112,7 @@ impl AuthServer {
             self.split_at_host_variable().map(|(scheme, rest)| format!("{scheme}://{host}{rest}"));
         let url = url_with_host.as_ref().unwrap_or(&self.url);
         let (upstream, target) =
-            Upstream::trusting(url, self.ca_pem.clone()).within(ERROR_CONTEXT)?;
+            Upstream::from_url(url, self.ca_pem.clone()).within(ERROR_CONTEXT)?;
         // Check that the URL does not lead to pods of another namespace without permission. The
         // global `auth-url` is exempt, because the administrator chooses it. But if that URL
         // contains `$host`, the Ingress chooses the server, so the check is needed.
@@ -133,6 +125,24 @@ impl AuthServer {
         }
         Ok((upstream, self.variables.parse_template(&target).within(ERROR_CONTEXT)?))
     }
+}
+
+fn read_subrequest_options(annotations: &mut Annotations<'_>) -> ConfigResult<SubrequestOptions> {
+    let method =
+        annotations.checked("auth-method", |text| parse_annotation_value(&text.to_uppercase()))?;
+    let headers = read_subrequest_headers(annotations)?;
+    let redirect_parameter = annotations.parsed("auth-signin-redirect-param");
+    let always_sets_cookies = annotations
+        .flag("auth-always-set-cookie")
+        .unwrap_or(annotations.dialect == IngressDefaults::Skiff);
+    Ok(SubrequestOptions {
+        method,
+        headers,
+        redirect_parameter,
+        escapes_only_target: annotations.dialect == IngressDefaults::Nginx,
+        drops_cookies_on_errors: !always_sets_cookies,
+        cache: read_auth_cache(annotations),
+    })
 }
 
 fn read_ca_certificate(annotations: &Annotations<'_>) -> ConfigResult<Option<Vec<u8>>> {

@@ -75,7 +75,7 @@ pub(super) fn build_routes(
     let owned = sites
         .iter()
         .filter(|(_, site)| sites.has_wildcard_or_empty_host || site.has_other_namespaces());
-    Routes::with_reserves(
+    Routes::new(
         routes.iter().map(|(host, route)| (*host, route)),
         reserves.iter().map(|(host, route)| (*host, route)),
     )

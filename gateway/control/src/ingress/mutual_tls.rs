@@ -75,13 +75,14 @@ fn read_client_certificate_check(
         Authorities::new(&scope.reader.decoded_entry(&secret, "ca.crt")?, &revocation_lists, depth)
             .within(secret)
     });
-    let mut check = ClientCertificate::new(authorities.within("annotation auth-tls-secret")?);
-    check.is_optional = matches!(mode, Some("optional" | "optional_no_ca"));
-    check.admits_unknown_issuers = mode == Some("optional_no_ca");
-    check.subject = subject.map(Box::new);
-    check.error_page = error_page;
-    check.is_forwarded = is_forwarded;
-    Ok(Some(check))
+    Ok(Some(ClientCertificate {
+        authorities: Arc::new(authorities.within("annotation auth-tls-secret")?),
+        is_optional: matches!(mode, Some("optional" | "optional_no_ca")),
+        admits_unknown_issuers: mode == Some("optional_no_ca"),
+        subject: subject.map(Box::new),
+        error_page,
+        is_forwarded,
+    }))
 }
 
 /// Reads the TLS settings for connections to backends. As in nginx, a backend's certificate is

@@ -122,8 +122,7 @@ impl IngressOptions {
             Arc::new(policy)
         };
         if let Some((text, snippet)) = planned.server_snippet {
-            let mut edits = Edits::default();
-            edits.snippets.push(snippet);
+            let edits = Edits { snippets: vec![snippet], ..Edits::default() };
             let server = policy("server-snippet", edits);
             self.route.policies.insert(0, server.clone());
             self.host_policies.push((format!("server-snippet {text}"), server));

@@ -139,7 +139,7 @@ fn may_forward_and_authenticate(cluster: &Cluster, address: &str) -> [bool; 2] {
     let ingress = key(Kind::Ingress, "a/i");
     let reader = Reader::new(&ingress, &cluster.objects);
     [Purpose::Forwarding, Purpose::Authentication].map(|purpose| {
-        let (upstream, _) = Upstream::from_url("http://any.test/").unwrap();
+        let (upstream, _) = Upstream::from_url("http://any.test/", None).unwrap();
         isolation.add_address_check(&reader, &upstream, None, purpose).unwrap();
         upstream.endpoints.fence().unwrap().check(address.parse().unwrap()).is_ok()
     })

@@ -121,7 +121,7 @@ impl PortRouter {
         let is_opaque = http.is_empty() && stream.is_some();
         Destination {
             speaks: if is_opaque { AppProtocol::Opaque } else { self.port.app_protocol },
-            routes: (!http.is_empty()).then(|| Arc::new(Routes::new(http))),
+            routes: (!http.is_empty()).then(|| Arc::new(Routes::new(http, []))),
             route: Arc::new(Route {
                 source: self.service.to_route_source(),
                 rule: self.port.number.to_string(),

@@ -122,14 +122,12 @@ impl<'a> HostClaims<'a> {
             let near = listening_member_index(members, holder.frontend, pattern)
                 .or_else(|| self.find_index_serving_host_pattern(members, pattern, false));
             let is_wildcard = pattern.starts_with('.');
-            Share::new(
-                near,
-                if is_wildcard {
-                    self.find_index_serving_host_pattern(members, pattern, true)
-                } else {
-                    near
-                },
-            )
+            let deep = if is_wildcard {
+                self.find_index_serving_host_pattern(members, pattern, true)
+            } else {
+                near
+            };
+            Share { near, deep }
         };
         self.0.iter().map(|(&pattern, claims)| (pattern, share(pattern, &claims[0]))).collect()
     }

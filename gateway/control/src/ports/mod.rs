@@ -229,7 +229,7 @@ impl HostPortAssignments {
             let if_public =
                 |index: Option<usize>| index.filter(|index| !members[*index].is_restricted);
             let public_shares = Vec::from_iter(shares.iter().map(|(pattern, share)| {
-                (*pattern, Share::new(if_public(share.near), if_public(share.deep)))
+                (*pattern, Share { near: if_public(share.near), deep: if_public(share.deep) })
             }));
             Arc::new(first.port.shared(&parts, &public_shares))
         } else {

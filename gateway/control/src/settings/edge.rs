@@ -20,16 +20,21 @@ impl Settings {
     /// is invalid, or if the list of trusted proxies is missing or unused.
     pub(crate) fn front_proxy_settings(&self) -> (Edge, Option<String>) {
         let is_on = |name| self.flag(name) == Some(true);
-        let mut edge = Edge::default();
-        edge.proxy_protocol = is_on("use-proxy-protocol");
-        edge.forwarded_origin = is_on("use-forwarded-headers");
-        edge.forwarded_address =
-            edge.forwarded_origin || is_on("enable-real-ip") && !edge.proxy_protocol;
-        edge.full_chain = edge.forwarded_origin && is_on("compute-full-forwarded-for");
-        edge.original_uri = is_on("proxy-add-original-uri-header");
-        edge.drop_underscores = self.flag("enable-underscores-in-headers") == Some(false);
+        let proxy_protocol = is_on("use-proxy-protocol");
+        let forwarded_origin = is_on("use-forwarded-headers");
         let headers = ["forwarded-for-header", "forwarded-host-header"];
-        [edge.address_header, edge.host_header] = headers.map(|name| self.parsed(name));
+        let [address_header, host_header] = headers.map(|name| self.parsed::<HeaderName>(name));
+        let mut edge = Edge {
+            trusted: Vec::new(),
+            proxy_protocol,
+            forwarded_address: forwarded_origin || (is_on("enable-real-ip") && !proxy_protocol),
+            forwarded_origin,
+            address_header,
+            host_header,
+            full_chain: forwarded_origin && is_on("compute-full-forwarded-for"),
+            original_uri: is_on("proxy-add-original-uri-header"),
+            drop_underscores: self.flag("enable-underscores-in-headers") == Some(false),
+        };
         let is_invalid =
             |name: &&str| self.text(name).is_some() && self.parsed::<HeaderName>(name).is_none();
         let is_used = edge.proxy_protocol || edge.forwarded_address;

@@ -8,8 +8,8 @@ use http::StatusCode;
 use super::{FilterState, GrantedResources, external_auth, issuers};
 use crate::message::{self, RequestRefusal, headers, truncated_sha256};
 use crate::request::Request;
-use crate::table::Policy;
-use crate::table::traffic::{Addresses, ApiKeyAuthSettings, Subrequest};
+use crate::table::traffic::{Addresses, ApiKeyAuthSettings};
+use crate::table::{ExternalAuth, Policy};
 
 pub(super) async fn authenticate(
     state: &FilterState,
@@ -40,11 +40,10 @@ pub(super) async fn authenticate(
         jwt.authenticate(traffic.digest, &state.key_sets, request).await?;
     }
     if let Some(external) = external.filter(|_| traffic.access.satisfy_any.is_none()) {
-        let auth = (&external.service, &external.options);
         Box::pin(external_auth::authenticate(
             &state.auth_responses,
             traffic.digest,
-            auth,
+            external,
             request,
             grant,
         ))
@@ -71,7 +70,7 @@ async fn satisfy_any_method(
     state: &FilterState,
     policy: &Policy,
     addresses: &Addresses,
-    external: Option<&Subrequest>,
+    external: Option<&ExternalAuth>,
     request: &mut Request,
     grant: &mut GrantedResources,
 ) -> Result<(), RequestRefusal> {
@@ -84,14 +83,13 @@ async fn satisfy_any_method(
     let Err(local_refusal) = local_result else {
         // The request passed without a call to the authentication service. The backend would trust
         // these headers as coming from that service, so remove any that the client sent.
-        for name in &external.service.response_headers {
+        for name in &external.response_headers {
             headers::remove_header_and_underscore_variants(&mut request.head.headers, name);
         }
         return Ok(());
     };
-    let auth = (&external.service, &external.options);
     let remote_check =
-        Box::pin(external_auth::authenticate(&state.auth_responses, 0, auth, request, grant));
+        Box::pin(external_auth::authenticate(&state.auth_responses, 0, external, request, grant));
     // If the password check returned 401 and the external authentication service also rejects the
     // request, send the password check's 401. The browser then still prompts for the password.
     let prompts_for_password = local_refusal.status == StatusCode::UNAUTHORIZED;

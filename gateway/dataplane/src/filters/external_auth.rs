@@ -13,7 +13,7 @@ use http::{Response, StatusCode};
 use super::GrantedResources;
 use crate::message::{self, RequestRefusal, headers, truncated_sha256};
 use crate::request::{Request, ResultCache, percent_encode_all};
-use crate::table::traffic::{AuthCache, SubrequestOptions};
+use crate::table::traffic::AuthCache;
 use crate::table::{AuthTarget, Dialler, ExternalAuth, Variable};
 use crate::upstream;
 
@@ -35,18 +35,21 @@ pub(super) type AuthResponseCache = ResultCache<Arc<Response<Bytes>>>;
 pub(super) async fn authenticate(
     response_cache: &AuthResponseCache,
     policy_digest: u128,
-    (auth, options): (&ExternalAuth, &SubrequestOptions),
+    auth: &ExternalAuth,
     request: &mut Request,
     grant: &mut GrantedResources,
 ) -> Result<(), RequestRefusal> {
     let server = (&auth.upstream.name, auth.upstream.tls.as_ref().map(|tls| tls.fingerprint));
     let subrequest_settings =
-        (&auth.target, &auth.request_headers, &options.method, &options.headers);
+        (&auth.target, &auth.request_headers, &auth.options.method, &auth.options.headers);
     let settings_digest =
         truncated_sha256(format!("{policy_digest}{server:?}{subrequest_settings:?}").as_bytes());
-    let head = build_subrequest(auth, options, request)?;
-    let cache_and_key =
-        options.cache.as_ref().and_then(|cache| Some((cache, cache.cache_key(&head, request)?)));
+    let head = build_subrequest(auth, request)?;
+    let cache_and_key = auth
+        .options
+        .cache
+        .as_ref()
+        .and_then(|cache| Some((cache, cache.cache_key(&head, request)?)));
     let earlier_response = request.auth_results.previous_auth_result(settings_digest);
     let response = match earlier_response.or_else(|| response_cache.get(cache_and_key?.1)) {
         Some(known_response) => known_response,
@@ -62,7 +65,7 @@ pub(super) async fn authenticate(
         }
     };
     request.auth_results.remember_auth_result(settings_digest, response.clone());
-    apply_auth_response(auth, options, &response, request, grant)
+    apply_auth_response(auth, &response, request, grant)
 }
 
 async fn send_subrequest(
@@ -98,15 +101,16 @@ fn next_auth_call_nesting_depth(request: &Request) -> Result<u16, RequestRefusal
 /// response into the request.
 fn apply_auth_response(
     auth: &ExternalAuth,
-    options: &SubrequestOptions,
     response: &Response<Bytes>,
     request: &mut Request,
     grant: &mut GrantedResources,
 ) -> Result<(), RequestRefusal> {
     let cookies = response.headers().get_all(SET_COOKIE).iter();
-    grant.cookies.extend(cookies.map(|cookie| (cookie.clone(), options.drops_cookies_on_errors)));
+    grant
+        .cookies
+        .extend(cookies.map(|cookie| (cookie.clone(), auth.options.drops_cookies_on_errors)));
     if !response.status().is_success() {
-        return Err(refusal_from_auth_response(auth, options, request, response));
+        return Err(refusal_from_auth_response(auth, request, response));
     }
     // In the Gateway API's ExternalAuth filter, an empty list of response headers means that all
     // headers are copied.
@@ -134,11 +138,7 @@ fn is_for_backend(name: &str) -> bool {
         || headers::is_hop_by_hop(name))
 }
 
-fn build_subrequest(
-    auth: &ExternalAuth,
-    options: &SubrequestOptions,
-    request: &Request,
-) -> Result<Parts, RequestRefusal> {
+fn build_subrequest(auth: &ExternalAuth, request: &Request) -> Result<Parts, RequestRefusal> {
     let mut head = match &auth.target {
         AuthTarget::Fixed(target) => upstream::build_get_request(
             &auth.upstream,
@@ -186,7 +186,7 @@ fn build_subrequest(
         }
     }
     let mut variables = request.snippet_variables().map(Cow::Borrowed);
-    for (name, text) in &options.headers {
+    for (name, text) in &auth.options.headers {
         headers::remove_header_and_underscore_variants(&mut head.headers, name);
         let value = message::header_value_or_empty(match &mut variables {
             Some(variables) if !text.0.is_literal() => {
@@ -198,7 +198,7 @@ fn build_subrequest(
             head.headers.insert(name, value);
         }
     }
-    head.method = options.method.clone().unwrap_or(head.method);
+    head.method = auth.options.method.clone().unwrap_or(head.method);
     head.headers.insert(DEPTH_HEADER, next_auth_call_nesting_depth(request)?.into());
     Ok(head)
 }
@@ -206,7 +206,6 @@ fn build_subrequest(
 /// Builds the response for the client after the authentication service did not accept its request.
 fn refusal_from_auth_response(
     auth: &ExternalAuth,
-    options: &SubrequestOptions,
     request: &Request,
     response: &Response<Bytes>,
 ) -> RequestRefusal {
@@ -216,10 +215,10 @@ fn refusal_from_auth_response(
         && let Some(signin) = &auth.signin
     {
         let mut url = request.render_url(signin);
-        let name = options.redirect_parameter.as_deref().unwrap_or("rd");
+        let name = auth.options.redirect_parameter.as_deref().unwrap_or("rd");
         if !url.contains(&format!("?{name}=")) && !url.contains(&format!("&{name}=")) {
             let separator = if url.contains('?') { '&' } else { '?' };
-            let return_url = if options.escapes_only_target {
+            let return_url = if auth.options.escapes_only_target {
                 let host = request.variable_value(&Variable::Header(HOST));
                 let target = request.variable_value(&Variable::EscapedTarget);
                 format!("{}://{host}{target}", request.scheme())

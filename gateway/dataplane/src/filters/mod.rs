@@ -125,7 +125,6 @@ pub(crate) async fn apply_policies_and_filters(
     for filter in filters[0].iter().chain(filters[1]) {
         match filter {
             Filter::ExternalAuth(auth) => {
-                let auth = (&**auth, &Default::default());
                 Box::pin(external_auth::authenticate(
                     &state.auth_responses,
                     0,
@@ -294,7 +293,7 @@ impl<'a> Policies<'a> {
     fn is_set_by_authentication(self, attribute: &Attribute) -> bool {
         let Attribute::Header(name) = attribute else { return attribute.needs_token() };
         let services = self.traffic_settings().flat_map(|traffic| &traffic.access.external);
-        let mut copied_headers = services.flat_map(|external| &external.service.response_headers);
+        let mut copied_headers = services.flat_map(|external| &external.response_headers);
         copied_headers.any(|other| {
             underscores_to_dashes(other.as_str()).eq(underscores_to_dashes(name.as_str()))
         })

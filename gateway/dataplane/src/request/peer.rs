@@ -9,7 +9,6 @@ use crate::table::traffic::Caller;
 /// Describes the client of a connection. All requests on the connection share this information, and
 /// no HTTP header can change it.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Peer {
     /// The source address of the connection, or the client's address from the PROXY protocol
     /// header.

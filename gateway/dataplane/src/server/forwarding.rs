@@ -42,7 +42,6 @@ const RESERVED_HEADERS: [&str; 17] = [
 /// The gateway's settings for traffic from outside the cluster, such as the proxies that it trusts.
 /// By default, no proxy is trusted.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Edge {
     /// The address ranges of the trusted proxies in front of the gateway.
     pub trusted: Vec<IpNet>,

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::{ClientTls, Endpoints, Filter};
+use super::{ClientTls, ConfigResult, Endpoints, Filter, Trust, invalid};
 
 /// One of a route's destinations. The route splits its requests among them by weight.
 #[derive(Clone)]
@@ -53,20 +53,27 @@ impl Upstream {
     /// Parses an `http` or `https` URL. Returns an [`Upstream`] that describes the URL's server,
     /// and a string with the URL's path and query. The `name` of the `Upstream` is the URL's host
     /// and port.
-    pub fn from_url(url: &str) -> Result<(Self, String), String> {
-        let invalid = || format!("{url:?} is not an http or https URL");
-        let uri: http::Uri = url.parse().map_err(|_| invalid())?;
+    ///
+    /// If `ca_pem` is given, its CA certificates are trusted instead of those of the operating
+    /// system.
+    pub fn from_url(url: &str, ca_pem: Option<Vec<u8>>) -> ConfigResult<(Self, String)> {
+        let not_a_url = || invalid!("{url:?} is not an http or https URL");
+        let uri: http::Uri = url.parse().map_err(|_| not_a_url())?;
         let authority = uri
             .authority()
             .filter(|authority| !authority.as_str().contains(['@', '$']))
-            .ok_or_else(invalid)?;
+            .ok_or_else(not_a_url)?;
         let host = authority.host().trim_matches(['[', ']']);
         let (default_port, tls) = match uri.scheme_str() {
+            Some("http") if ca_pem.is_some() => {
+                return Err(invalid!("a CA is set, but {url:?} is not an https URL"));
+            }
             Some("http") => (80, None),
             Some("https") => {
-                (443, Some(ClientTls::new(host, super::Trust::System, Vec::new(), None)?))
+                let trust = ca_pem.map_or(Trust::System, Trust::Pem);
+                (443, Some(ClientTls::new(host, trust, Vec::new(), None)?))
             }
-            _ => return Err(invalid()),
+            _ => return Err(not_a_url()),
         };
         let address = Address::Name(host.into(), uri.port_u16().unwrap_or(default_port));
         let endpoints = Endpoints::single(address);

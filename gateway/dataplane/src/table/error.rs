@@ -13,7 +13,6 @@ pub type ConfigResult<T> = Result<T, ConfigError>;
 /// mistakes.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[error("{message}")]
-#[non_exhaustive]
 pub struct ConfigError {
     /// The text for the user.
     pub message: String,
@@ -40,7 +39,10 @@ pub trait Within<T> {
 
 impl<T, E: Into<ConfigError>> Within<T> for Result<T, E> {
     fn within(self, place: impl Display) -> ConfigResult<T> {
-        self.map_err(|error| error.into().with_prefix(&place))
+        self.map_err(|error| {
+            let error: ConfigError = error.into();
+            ConfigError { message: format!("{place}: {}", error.message), ..error }
+        })
     }
 }
 
@@ -48,12 +50,6 @@ impl ConfigError {
     /// Appends the consequence of the mistake to the message, after a semicolon.
     pub fn followed_by(self, consequence: &str) -> Self {
         Self { message: format!("{}; {consequence}", self.message), ..self }
-    }
-
-    /// Prefixes the message with `place`. This function is not generic, so that it is compiled only
-    /// once for all callers of `within`.
-    fn with_prefix(self, place: &dyn Display) -> Self {
-        Self { message: format!("{place}: {}", self.message), ..self }
     }
 }
 

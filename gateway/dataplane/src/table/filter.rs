@@ -3,6 +3,7 @@
 
 use http::{HeaderName, HeaderValue, StatusCode};
 
+use super::traffic::SubrequestOptions;
 use super::{Template, Upstream};
 
 /// One processing step that a route or a backend applies to its requests or responses.
@@ -111,6 +112,9 @@ pub struct ExternalAuth {
     /// original URL is added as the query parameter `rd`, unless the sign-in URL already has that
     /// parameter.
     pub signin: Option<Template>,
+    /// The settings that only the annotations of an Ingress can change, such as the HTTP method,
+    /// extra headers and the caching of responses.
+    pub options: SubrequestOptions,
 }
 
 /// The method, host and path of a subrequest to an authentication service.

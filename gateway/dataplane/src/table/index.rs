@@ -84,7 +84,7 @@ struct IndexEntry {
     is_conditional: bool,
     /// Whether the route is only a fallback. A fallback route belongs to a wildcard host. It gets a
     /// request only if a more specific host of the same namespace has no matching route. See
-    /// [`Routes::with_reserves`].
+    /// [`Routes::new`].
     is_reserve: bool,
 }
 
@@ -123,16 +123,13 @@ struct RouteSearch<'a> {
 impl Routes {
     /// Builds the index from pairs of host and route. A host is an exact name, a wildcard such as
     /// `*.shop.test`, or empty for every host. If two matches are equal, the earlier route wins.
-    pub fn new<'a>(routes: impl IntoIterator<Item = (&'a str, &'a Arc<Route>)>) -> Self {
-        Self::with_reserves(routes, [])
-    }
-
-    /// Like [`Self::new`], but also indexes `reserves`, which are fallback routes for wildcard
-    /// hosts. A fallback route gets a request only if two conditions are met:
+    ///
+    /// `reserves` are fallback routes for wildcard hosts. A fallback route gets a request only if
+    /// two conditions are met:
     ///
     /// - The route's namespace [owns](Self::owned) a more specific host that matches the request.
     /// - No route of that more specific host matches the request.
-    pub fn with_reserves<'a>(
+    pub fn new<'a>(
         routes: impl IntoIterator<Item = (&'a str, &'a Arc<Route>)>,
         reserves: impl IntoIterator<Item = (&'a str, &'a Arc<Route>)>,
     ) -> Self {
@@ -482,7 +479,7 @@ mod tests {
             ),
             ("a.test", route("exact", PathMatch::Exact("/cart/1".into()), vec![])),
         ];
-        let index = Routes::new(routes.iter().map(|(host, route)| (*host, route)));
+        let index = Routes::new(routes.iter().map(|(host, route)| (*host, route)), []);
         for (host, target, expected) in [
             ("a.test", "/cart", "older"),
             ("a.test", "/cart/x/y", "older"),
@@ -519,7 +516,7 @@ mod tests {
                 Arc::new(Route { rule: format!("{n}.test"), matches, ..Route::default() })
             };
             let routes: Vec<_> = (0..size).map(route).collect();
-            let index = Routes::new(routes.iter().map(|route| (&*route.rule, route)));
+            let index = Routes::new(routes.iter().map(|route| (&*route.rule, route)), []);
             for n in 0..size + 50 {
                 let host = format!("{n}.test");
                 let found = index.find(&host, "/", &request).map(|found| &found.route.rule);
@@ -538,7 +535,7 @@ mod tests {
                 ..Route::default()
             })
         });
-        let index = Routes::new(routes.iter().map(|route| ("", route)));
+        let index = Routes::new(routes.iter().map(|route| ("", route)), []);
         for (start, count, refusals) in [("x", 3, 0), ("x", 60, 1), ("xc", 3000, 1), ("y", 3000, 0)]
         {
             let found = index.find("a.test", &format!("/{start}{}", "a".repeat(count)), &request);

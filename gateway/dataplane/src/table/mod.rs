@@ -31,8 +31,6 @@ use std::sync::Arc;
 
 pub use backend::*;
 pub use clients::AllowedClients;
-/// Another name for [`AppProtocol`], which is kept because it is part of the released API.
-pub use destination::AppProtocol as Speaks;
 pub use destination::{AppProtocol, Destination};
 pub use dialler::{Dial, Dialler};
 pub use endpoints::Endpoints;

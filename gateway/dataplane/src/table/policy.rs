@@ -9,7 +9,7 @@ use std::time::Duration;
 use ipnet::{AddrParseError, IpNet};
 
 use super::traffic::Traffic;
-use super::{ConfigResult, Template, invalid};
+use super::{ConfigError, ConfigResult, Template, invalid};
 
 /// The access rules, limits and other settings that one object, such as an Ingress or a
 /// TrafficPolicy, defines.
@@ -108,25 +108,10 @@ pub struct BasicAuth {
 }
 
 impl BasicAuth {
-    /// Parses the `user:hash` lines of an htpasswd file. Unusable lines are skipped, and the first
-    /// of them is logged. Returns an error if lines were skipped and no user is left.
-    pub fn from_htpasswd(realm: &str, file: &str) -> Result<Self, String> {
-        let (auth, skipped) = Self::with_skipped(realm, file)?;
-        if let Some(cause) = skipped {
-            tracing::warn!(
-                realm,
-                cause,
-                "skipped a line of an htpasswd file, so a user cannot log in"
-            );
-        }
-        Ok(auth)
-    }
-
     /// Parses the `user:hash` lines of an htpasswd file, and skips unusable lines. Returns the
-    /// users, and the reason why the first unusable line was skipped. Unlike
-    /// [`Self::from_htpasswd`], it logs nothing. Returns an error if lines were skipped and no user
-    /// is left.
-    pub fn with_skipped(realm: &str, file: &str) -> Result<(Self, Option<String>), String> {
+    /// users, and the reason why the first unusable line was skipped. Returns an error if lines
+    /// were skipped and no user is left.
+    pub fn from_htpasswd(realm: &str, file: &str) -> ConfigResult<(Self, Option<ConfigError>)> {
         let mut users = Vec::new();
         let mut seen = HashSet::new();
         let mut skipped = None;
@@ -143,11 +128,9 @@ impl BasicAuth {
                         users.push((user.to_owned(), hash.to_owned()));
                         None
                     }
-                    Err(error) => Some(String::from(error)),
+                    Err(error) => Some(error),
                 },
-                _ => {
-                    Some("a line of the htpasswd file does not have the form user:hash".to_owned())
-                }
+                _ => Some(invalid!("a line of the htpasswd file does not have the form user:hash")),
             };
             skipped = skipped.or(problem);
         }
@@ -192,7 +175,7 @@ mod tests {
         for bad in ["bob", "bob:!\nbob:{PLAIN}b", "bob:$2y$31$x", "bob:$6$rounds=9000000$s$x"] {
             assert!(BasicAuth::from_htpasswd("", bad).is_err(), "{bad}");
             let (auth, skipped) =
-                BasicAuth::with_skipped("", &format!("{bad}\nann:$5$s$x")).unwrap();
+                BasicAuth::from_htpasswd("", &format!("{bad}\nann:$5$s$x")).unwrap();
             assert_eq!((auth.users.len(), skipped.is_some()), (1, true), "{bad}");
         }
     }

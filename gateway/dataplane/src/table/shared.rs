@@ -20,7 +20,6 @@ use super::{Listener, Port, Protocol, Routes, Serves, host_patterns, most_specif
 /// who receives the requests for one host pattern. Each field is an index into the list of ports
 /// that is passed to `Port::shared`.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Share {
     /// The index of the port that serves an exact host name. For a wildcard such as `*.shop.test`,
     /// this port serves names with one more label, such as `a.shop.test`. With `None`, such
@@ -29,15 +28,6 @@ pub struct Share {
     /// The index of the port that serves deeper names, where a wildcard stands for several labels.
     /// An example is `a.b.shop.test` for `*.shop.test`. With `None`, such requests are rejected.
     pub deep: Option<usize>,
-}
-
-impl Share {
-    /// Selects the ports that serve one host pattern, by their indexes. `near` serves the exact
-    /// name, or names where the wildcard stands for one label. `deep` serves names where it stands
-    /// for several labels.
-    pub fn new(near: Option<usize>, deep: Option<usize>) -> Self {
-        Self { near, deep }
-    }
 }
 
 /// An index for a shared port. Several Gateways, or Gateways and Ingresses, may share a port. The
@@ -132,7 +122,7 @@ mod tests {
             policies: Vec::new(),
         };
         let part = Port::new(443, Protocol::Tls(["", "own"].map(listener).into()));
-        let [first, second] = [0, 1].map(|index| Share::new(Some(index), None));
+        let [first, second] = [0, 1].map(|index| Share { near: Some(index), deep: None });
         let port = part.shared(&[&part, &part], &[("", first), ("any", second), ("own", second)]);
         for (host, expected) in [("any", [true, true, false]), ("own", [false, false, true])] {
             let selects = |name| port.is_selected_by_sni(name, port.listener(host).unwrap());

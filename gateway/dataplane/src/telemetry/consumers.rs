@@ -18,7 +18,6 @@ use crate::table::traffic::Traffic;
 
 /// The request counters of one consumer (an authenticated client) on one route.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ConsumerStats {
     /// The name of the authenticated client. It is `<private>` if the name may be shown only to
     /// callers with the admin token. If there are too many clients to count separately, the rest

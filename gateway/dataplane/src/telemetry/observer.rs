@@ -8,8 +8,6 @@ use std::time::Duration;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, StatusCode};
 
-/// The old name of [`Flow`], which earlier releases exported.
-pub use self::Flow as Way;
 pub use super::tunnels::Totals;
 use crate::request::Peer;
 use crate::table::{Address, Source};

@@ -49,6 +49,7 @@ async fn a_filter_without_a_list_takes_all_headers_of_its_service() {
         request_headers: None,
         response_headers: Vec::new(),
         signin: None,
+        options: Default::default(),
     }))];
     let gateway = Gateway::new([Route { filters, ..route("/", &[echo_backend().await]) }]);
     let answer = gateway.send_request("GET /\nx-user: root\ncontent-type: c/d").await;
@@ -184,16 +185,18 @@ async fn an_external_service_behind_its_own_route_is_asked_only_a_few_times() {
 
 #[tokio::test]
 async fn the_return_url_of_a_login_can_use_the_format_of_ingress_nginx() {
-    let mut options = traffic::SubrequestOptions::default();
-    options.escapes_only_target = true;
-    options.redirect_parameter = Some("to".into());
+    let options = traffic::SubrequestOptions {
+        escapes_only_target: true,
+        redirect_parameter: Some("to".into()),
+        ..Default::default()
+    };
     let mut policy = external_auth_policy(
         scripted_backend("HTTP/1.0 401 No\r\n\r\n", false).await,
         "user",
         options,
     );
     let external = policy.traffic_mut().access.external.as_mut().unwrap();
-    external.service.signin = Template::parse("https://sso.test/").ok();
+    external.signin = Template::parse("https://sso.test/").ok();
     let policies = vec![Arc::new(policy)];
     let gateway = Gateway::new([Route { policies, ..route("/", &[echo_backend().await]) }]);
     let answer = gateway.send_request("GET /?a=1&b").await;
@@ -213,7 +216,7 @@ async fn any_one_method_may_suffice() {
     ] {
         let service = scripted_backend(&format!("HTTP/1.0 {reply}\r\n\r\n"), false).await;
         let mut policy = external_auth_policy(service, "user", Default::default());
-        policy.basic_auth = BasicAuth::from_htpasswd("", "ann:{PLAIN}secret").ok();
+        policy.basic_auth = Some(BasicAuth::from_htpasswd("", "ann:{PLAIN}secret").unwrap().0);
         policy.traffic_mut().access.satisfy_any.get_or_insert_default().allow =
             vec![allowed.parse().unwrap()];
         gateway.replace_table(http_protocol([Route {
@@ -233,9 +236,9 @@ async fn any_one_method_may_suffice() {
 
 #[tokio::test]
 async fn answers_are_reused_for_the_same_key_and_credentials() {
-    let mut options = traffic::SubrequestOptions::default();
     let key = Text::parse("$cookie_a$cookie_b$http_api_key").unwrap();
-    options.cache = Some(traffic::AuthCache::new(key, vec![(None, Duration::MAX)]));
+    let cache = Some(traffic::AuthCache::new(key, vec![(None, Duration::MAX)]));
+    let options = traffic::SubrequestOptions { cache, ..Default::default() };
     let policies = vec![Arc::new(external_auth_policy(echo_backend().await, "count", options))];
     let gateway = Gateway::new([Route { policies, ..route("/", &[echo_backend().await]) }]);
     for (headers, count) in [
@@ -260,9 +263,9 @@ async fn answers_are_reused_for_the_same_key_and_credentials() {
 
 #[tokio::test]
 async fn headers_for_the_service_have_the_variables_of_snippets() {
-    let mut options = traffic::SubrequestOptions::default();
     let text = Text::parse("$server_protocol $ssl_client_verify $cookie_a").unwrap();
-    options.headers.push(("about".parse().unwrap(), text));
+    let headers = vec![("about".parse().unwrap(), text)];
+    let options = traffic::SubrequestOptions { headers, ..Default::default() };
     let policies = vec![Arc::new(external_auth_policy(echo_backend().await, "got-about", options))];
     let gateway = Gateway::new([Route { policies, ..route("/", &[echo_backend().await]) }]);
     let answer = gateway.send_request("GET /\ncookie: a=1\nssl-client-verify: SUCCESS").await;
@@ -271,9 +274,9 @@ async fn headers_for_the_service_have_the_variables_of_snippets() {
 
 #[tokio::test]
 async fn the_service_judges_the_original_url_with_the_edited_headers() {
-    let mut options = traffic::SubrequestOptions::default();
     let key = Text::parse("$http_token").unwrap();
-    options.cache = Some(traffic::AuthCache::new(key, vec![(None, Duration::MAX)]));
+    let cache = Some(traffic::AuthCache::new(key, vec![(None, Duration::MAX)]));
+    let options = traffic::SubrequestOptions { cache, ..Default::default() };
     let mut policy = external_auth_policy(echo_backend().await, "got-x-original-url", options);
     let text = "more_set_input_headers 'Token: $arg_t'; rewrite ^/admin(.*) $1 break;";
     let snippet = Compiler::default().compile_text(text, Context::Location);
@@ -299,9 +302,10 @@ fn external_auth_policy(
         request_headers: None,
         response_headers: vec![header.parse().unwrap()],
         signin: None,
+        options,
     };
     let mut policy = Policy::default();
-    policy.traffic_mut().access.external = Some(traffic::Subrequest::new(service, options));
+    policy.traffic_mut().access.external = Some(Box::new(service));
     policy
 }
 

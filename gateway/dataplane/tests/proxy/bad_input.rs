@@ -190,7 +190,7 @@ async fn broken_backends_never_look_like_a_success() {
 
 #[tokio::test]
 async fn names_do_not_lead_to_the_loopback_interface() {
-    let (named, _) = Upstream::from_url(&format!("http://{}", echo_backend().await)).unwrap();
+    let (named, _) = Upstream::from_url(&format!("http://{}", echo_backend().await), None).unwrap();
     let protocol = http_protocol([Route { backends: vec![backend(named)], ..route("/", &[]) }]);
     assert_eq!(
         Gateway::with_options(test_options(), protocol.clone()).send_request("GET /").await.status,

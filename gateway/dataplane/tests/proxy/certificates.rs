@@ -1,5 +1,4 @@
-//! Tests client certificates, the renewal of certificates, P-521 keys and private certificate
-//! authorities.
+//! Tests client certificates, P-521 keys and private certificate authorities.
 //!
 //! In the tests that need a TLS client, a second gateway in front of the tested gateway acts as
 //! that client.
@@ -70,10 +69,8 @@ async fn the_route_judges_a_client_certificate() {
             let snippet = Compiler::default().compile_text(setting, Context::Location);
             Arc::make_mut(&mut route.policies[0]).traffic_mut().edits.snippets.push(snippet.into());
         }
-        let address = inner.replace_table(https_protocol(
-            Identity::new(issue_certificate("shop", &[&root])),
-            route,
-        ));
+        let address =
+            inner.replace_table(https_protocol(issue_certificate("shop", &[&root]), route));
         let answer = request_through_tls_client(
             &front,
             address,
@@ -90,33 +87,24 @@ async fn the_route_judges_a_client_certificate() {
 }
 
 #[tokio::test]
-async fn renewed_certificates_serve_the_next_handshake() {
+async fn each_side_verifies_the_issuer_of_the_other_side() {
     let root = new_authority("root", None);
     let foreign = new_authority("foreign", None);
-    let [client, server] =
-        ["ann", "shop"].map(|name| Identity::new(issue_certificate(name, &[&foreign])));
-    let inner = Gateway::with_options(
-        test_options(),
-        https_protocol(
-            server.clone(),
-            route_with_certificate_check(check_for_issuer(&root), echo_backend().await),
-        ),
-    );
-    let tls = ClientTls::with_identity(
-        "shop.test",
-        Trust::Pem(root.pem().into()),
-        vec![],
-        client.clone(),
-    );
     let front = Gateway::new([]);
-    assert_eq!(request_through_tls_client(&front, inner.address, tls.clone()).await, "502");
-    server.renew(issue_certificate("shop", &[&root]));
-    assert_eq!(request_through_tls_client(&front, inner.address, tls.clone()).await, "400");
-    client.renew(issue_certificate("ann", &[&root]));
-    assert_eq!(
-        request_through_tls_client(&front, inner.address, tls).await,
-        "200 SUCCESS CN=ann,O=Shop"
-    );
+    let inner = Gateway::new([]);
+    let echo = echo_backend().await;
+    for (server_issuer, client_issuer, expected) in [
+        (&foreign, &foreign, "502"),
+        (&root, &foreign, "400"),
+        (&root, &root, "200 SUCCESS CN=ann,O=Shop"),
+    ] {
+        let route = route_with_certificate_check(check_for_issuer(&root), echo);
+        let address =
+            inner.replace_table(https_protocol(issue_certificate("shop", &[server_issuer]), route));
+        let client = issue_certificate("ann", &[client_issuer]);
+        let tls = ClientTls::new("shop.test", Trust::Pem(root.pem().into()), vec![], Some(client));
+        assert_eq!(request_through_tls_client(&front, address, tls).await, expected);
+    }
 }
 
 /// The key and its certificate were generated with Python's library `cryptography`.
@@ -128,7 +116,7 @@ async fn both_sides_may_have_a_p521_key() {
     let inner = Gateway::with_options(
         test_options(),
         https_protocol(
-            Identity::new(certificate.clone()),
+            certificate.clone(),
             route_with_certificate_check(check, echo_backend().await),
         ),
     );
@@ -147,7 +135,7 @@ async fn key_sets_and_services_may_have_a_private_authority() {
         route("/", &[scripted_backend("HTTP/1.0 200 OK\r\n\r\n{\"keys\": []}", false).await]);
     let service = Gateway::with_options(
         test_options(),
-        https_protocol(Identity::new(issue_certificate("login", &[&root])), keys),
+        https_protocol(issue_certificate("login", &[&root]), keys),
     );
     let gateway = Gateway::new([]);
     let echo = echo_backend().await;
@@ -178,7 +166,7 @@ async fn key_sets_and_services_may_have_a_private_authority() {
 async fn request_through_tls_client(
     front: &Gateway,
     to: SocketAddr,
-    tls: Result<Arc<ClientTls>, String>,
+    tls: ConfigResult<Arc<ClientTls>>,
 ) -> String {
     let backends = vec![backend(Upstream { tls: Some(tls.unwrap()), ..upstream(&[to]) })];
     front.replace_table(http_protocol([Route { backends, ..route("/", &[]) }]));
@@ -188,8 +176,8 @@ async fn request_through_tls_client(
     format!("{} {}", answer.status, certificate_headers.join(" ")).trim().to_owned()
 }
 
-fn https_protocol(identity: Arc<Identity>, route: Route) -> Protocol {
-    let tls = Some(ServerTls::with_identity(identity, None).unwrap());
+fn https_protocol(certificate: Certificate, route: Route) -> Protocol {
+    let tls = Some(ServerTls::new(vec![(String::new(), certificate)], None).unwrap());
     Protocol::Tls(vec![Listener { tls, ..listener("", vec![route]) }])
 }
 

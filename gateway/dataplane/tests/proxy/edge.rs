@@ -72,11 +72,13 @@ async fn only_trusted_proxies_may_report_the_client_address() {
         ("127.0.0.0/8", true, binary, "192.0.2.1 http 81"),
         ("127.0.0.0/8", true, local_command, "192.0.2.7 https 443"),
     ] {
-        let mut edge = Edge::default();
-        edge.trusted = vec![range.parse().unwrap()];
-        edge.proxy_protocol = proxy_protocol;
-        edge.forwarded_address = true;
-        edge.forwarded_origin = true;
+        let edge = Edge {
+            trusted: vec![range.parse().unwrap()],
+            proxy_protocol,
+            forwarded_address: true,
+            forwarded_origin: true,
+            ..Edge::default()
+        };
         gateway.proxy.configure(edge);
         let mut client = connect(gateway.address).await;
         client.write_all(header).await.unwrap();
@@ -102,9 +104,11 @@ async fn a_forwarded_host_misleads_neither_cache_nor_authentication() {
         with_policy(route("/", &[echo]), "cache: {defaultTTL: 1h}", &[]),
         with_policy(route("/asks", &[echo]), &asks, &[]),
     ]);
-    let mut edge = Edge::default();
-    edge.trusted = vec!["127.0.0.0/8".parse().unwrap()];
-    edge.forwarded_origin = true;
+    let edge = Edge {
+        trusted: vec!["127.0.0.0/8".parse().unwrap()],
+        forwarded_origin: true,
+        ..Edge::default()
+    };
     gateway.proxy.configure(edge);
     for (header, count) in [("host: a", "1"), ("port: 1", "2"), ("a: b", "3"), ("host: a", "1")] {
         let answer = gateway.send_request(&format!("GET /\nx-forwarded-{header}")).await;

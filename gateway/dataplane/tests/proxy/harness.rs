@@ -97,7 +97,7 @@ pub(crate) fn http_protocol(routes: impl Into<Vec<Route>>) -> Protocol {
 
 pub(crate) fn listener(hostname: &str, routes: Vec<Route>) -> Listener {
     let routes: Vec<_> = routes.into_iter().map(Arc::new).collect();
-    let serves = Serves::Http(Arc::new(Routes::new(routes.iter().map(|route| ("", route)))));
+    let serves = Serves::Http(Arc::new(Routes::new(routes.iter().map(|route| ("", route)), [])));
     Listener {
         name: "web".into(),
         hostname: hostname.into(),

@@ -182,10 +182,12 @@ async fn the_default_backend_serves_errors_and_empty_backends() {
 #[tokio::test]
 async fn a_mirror_has_its_own_url() {
     let listener = TcpListener::bind(ANY_PORT).await.unwrap();
-    let mut mirror = Mirror::default();
-    mirror.upstream = upstream(&[listener.local_addr().unwrap()]);
-    mirror.target = Text::parse("/copy$request_uri").unwrap();
-    mirror.host = Text::parse("mirror.test").unwrap();
+    let mirror = Mirror {
+        upstream: upstream(&[listener.local_addr().unwrap()]),
+        target: Text::parse("/copy$request_uri").unwrap(),
+        host: Text::parse("mirror.test").unwrap(),
+        omits_body: false,
+    };
     let mirrored_route = route_with_edits(route("/", &[echo_backend().await]), |edits| {
         edits.mirror = Some(mirror.into())
     });

@@ -62,15 +62,10 @@ impl Link {
         self.pod_ranges_tx.borrow().clone()
     }
 
-    /// Sends a report to the agent, which replaces the previous report.
-    pub fn report(&self, report: Report) {
-        self.report_with(report, BTreeSet::new());
-    }
-
-    /// Sends a report to the agent, like [`Self::report`], together with all addresses and ports of
-    /// Services in `listed`. The agent's rules refuse a connection to a Service's address if
+    /// Sends a report to the agent, which replaces the previous report. `listed` has all addresses
+    /// and ports of Services. The agent's rules refuse a connection to a Service's address if
     /// `listed` does not have its port.
-    pub fn report_with(&self, report: Report, listed: BTreeSet<SocketAddr>) {
+    pub fn report(&self, report: Report, listed: BTreeSet<SocketAddr>) {
         self.state_tx.send_if_modified(|state| {
             let has_changed = *state.report != report || state.listed != listed;
             state.report = Arc::new(report);

@@ -239,7 +239,7 @@ fn rules_wait_for_the_process_and_return_after_a_flush() {
     let agent = world.start_agent();
     let proxy = world.start_proxy();
     let failures = [(proxy.pod().sockets.id, "no certificate".into())].into();
-    proxy.link.report(Report { failures, ..Report::default() });
+    proxy.link.report(Report { failures, ..Report::default() }, Default::default());
     agent.wait_for_phase(Phase::Joining("no certificate".into()));
     assert_eq!(world.pod_ruleset(), "");
 

@@ -118,7 +118,7 @@ impl TestNetwork {
         let agent = self.start_agent();
         let proxy = self.start_proxy();
         let served = [(proxy.pod().sockets.id, Guarded::default())].into();
-        proxy.link.report_with(Report { scope, served, ..Report::default() }, listed);
+        proxy.link.report(Report { scope, served, ..Report::default() }, listed);
         agent.wait_for_phase(Phase::Member);
         (agent, proxy)
     }
@@ -192,7 +192,7 @@ impl MeshProxy {
 
     pub(crate) fn report_pod_served(&self, scope: Scope, guarded: Guarded) {
         let served = [(self.pod().sockets.id, guarded)].into();
-        self.link.report(Report { scope, served, ..Report::default() });
+        self.link.report(Report { scope, served, ..Report::default() }, BTreeSet::new());
     }
 
     /// Accepts the next captured connection, and asserts that it arrived at a listener with this

@@ -26,13 +26,13 @@ mod tests;
 
 use std::sync::Arc;
 
-pub use skiff_diagnosis::mesh::Side;
+pub(crate) use skiff_diagnosis::mesh::Side;
 use skiff_mesh_identity::directory::Directory;
 
 /// Collects the telemetry of one mesh proxy: metrics, tracing spans, and live streams of request
 /// events, which are called taps.
 #[derive(Default)]
-pub struct Telemetry {
+pub(crate) struct Telemetry {
     directory: Directory,
     series: series::SeriesTable,
     taps: tap::TrafficSubscriptions,
@@ -41,13 +41,13 @@ pub struct Telemetry {
 
 impl Telemetry {
     /// Creates the telemetry of a mesh proxy. It uses `directory` to find the pod at each address.
-    pub fn new(directory: Directory) -> Arc<Self> {
+    pub(crate) fn new(directory: Directory) -> Arc<Self> {
         Arc::new(Self { directory, ..Self::default() })
     }
 
     /// Watches the mesh's ConfigMap, and sends spans to the collector that the ConfigMap specifies.
     /// Never returns.
-    pub async fn export(self: Arc<Self>, client: kube::Client) {
+    pub(crate) async fn export(self: Arc<Self>, client: kube::Client) {
         tokio::join!(self.spans.watch_settings(client), self.spans.export_spans_forever());
     }
 }

@@ -34,7 +34,12 @@ struct RequestDetails {
 impl Telemetry {
     /// Returns an observer for a pod. With `Side::Source` it observes the calls that the pod makes,
     /// and with `Side::Destination` the calls that the pod receives.
-    pub fn observer(self: &Arc<Self>, namespace: &str, pod: &str, side: Side) -> Arc<dyn Observer> {
+    pub(crate) fn observer(
+        self: &Arc<Self>,
+        namespace: &str,
+        pod: &str,
+        side: Side,
+    ) -> Arc<dyn Observer> {
         let placeholder_pod = Workload {
             namespace: namespace.to_owned(),
             name: pod.to_owned(),

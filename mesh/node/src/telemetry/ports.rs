@@ -67,7 +67,7 @@ enum Caller {
 impl Telemetry {
     /// Serves the two ports and the metrics until the future is dropped. If an older mesh
     /// proxy still uses the ports, waits until they are free.
-    pub async fn serve(
+    pub(crate) async fn serve(
         self: Arc<Self>,
         addresses: Vec<IpAddr>,
         tls: Arc<ServerConfig>,

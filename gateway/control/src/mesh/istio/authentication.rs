@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
+use skiff_api::mesh::ISTIO_ROOT_NAMESPACE;
 use skiff_gateway_dataplane::table::Policy;
 use skiff_gateway_dataplane::table::traffic::MutualTls;
 use skiff_mesh_identity::directory::Workload;
 
-use super::fields::{ROOT_NAMESPACE, WarningCollector};
+use super::fields::WarningCollector;
 use crate::json::Json as _;
 use crate::kind::ObjectKey;
 use crate::mesh::attachment::{Selector, parse_selector, selects_pod};
@@ -78,7 +79,7 @@ pub(super) fn strict_policy_for_port(
     pod: &Workload,
     port: u16,
 ) -> Option<Arc<Policy>> {
-    let levels = [(&*pod.namespace, false), (&*pod.namespace, true), (ROOT_NAMESPACE, true)];
+    let levels = [(&*pod.namespace, false), (&*pod.namespace, true), (ISTIO_ROOT_NAMESPACE, true)];
     let (modes, mode) = levels.into_iter().find_map(|(namespace, is_wide)| {
         let modes = all_modes.iter().find(|candidate| {
             *candidate.namespace == *namespace

@@ -10,8 +10,8 @@ use std::sync::LazyLock;
 
 use serde_json::{Map, Value, json};
 use skiff_api::mesh::ISTIO_LABEL;
+use skiff_api::mesh::ISTIO_ROOT_NAMESPACE;
 
-use super::fields::ROOT_NAMESPACE;
 use crate::json::Json as _;
 use crate::kind::Kind;
 use crate::shapes;
@@ -42,7 +42,10 @@ pub fn companions() -> [Value; 2] {
         "metadata": {"name": "istio", "labels": {ISTIO_LABEL.0: ISTIO_LABEL.1}},
         "spec": {"controllerName": skiff_api::gateway::CONTROLLER},
     });
-    [json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": ROOT_NAMESPACE}}), class]
+    [
+        json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": ISTIO_ROOT_NAMESPACE}}),
+        class,
+    ]
 }
 
 /// Returns whether a CRD was created from [`definitions`], by this or any other version of Skiff.

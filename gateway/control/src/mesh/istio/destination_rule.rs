@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use skiff_api::mesh::ISTIO_ROOT_NAMESPACE;
 use skiff_api::untyped::Place as _;
 use skiff_gateway_dataplane::table::{ConfigResult, Policy, Upstream, invalid};
 
 use super::ConfigWithWarnings;
 use super::fields::{
-    HostPattern, ROOT_NAMESPACE, WarningCollector, client_namespaces, compile_policy_spec,
-    duration_as_millis_text, parse_duration, positive_number,
+    HostPattern, WarningCollector, client_namespaces, compile_policy_spec, duration_as_millis_text,
+    parse_duration, positive_number,
 };
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
@@ -36,7 +37,7 @@ pub(super) fn plan_destination_rule(
     let host =
         HostPattern::parse_and_warn_if_missing(reader, "spec.host", spec["host"].text(), report)?;
     let own_namespace = &*reader.subject.namespace;
-    if own_namespace != host.namespace && own_namespace != ROOT_NAMESPACE {
+    if own_namespace != host.namespace && own_namespace != ISTIO_ROOT_NAMESPACE {
         let consequence = format!("only the routes in namespace {own_namespace} use the rule");
         report.add_unsupported_field("spec.host in another namespace", &consequence);
     } else if client_namespaces(reader.subject, spec, own_namespace).is_some() {
@@ -78,7 +79,7 @@ impl<'a> ServiceDestinationRules<'a> {
             rules.retain(|(_, rule)| rule.host.wildcard_count() == least);
             Some(rules)
         };
-        let namespaces = [&*reader.subject.namespace, &*service.namespace, ROOT_NAMESPACE];
+        let namespaces = [&*reader.subject.namespace, &*service.namespace, ISTIO_ROOT_NAMESPACE];
         Self(namespaces.into_iter().find_map(narrowest).unwrap_or_default())
     }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-pub(super) use skiff_api::mesh::ISTIO_ROOT_NAMESPACE as ROOT_NAMESPACE;
+use skiff_api::mesh::ISTIO_ROOT_NAMESPACE;
 use skiff_gateway_dataplane::table::Policy;
 use skiff_gateway_dataplane::table::traffic::translate;
 
@@ -154,7 +154,7 @@ pub(super) fn client_namespaces(
         .map(|name| if name == "." { own_namespace } else { name.text() });
     let names = Vec::from_iter(names.map(str::to_owned));
     let is_public = names.is_empty() || names.iter().any(|name| name == "*");
-    if own_namespace == namespace || own_namespace == ROOT_NAMESPACE {
+    if own_namespace == namespace || own_namespace == ISTIO_ROOT_NAMESPACE {
         return (!is_public).then_some(names);
     }
     // The Istio object is not in the Service's namespace, so it may affect only the client pods in

@@ -7,13 +7,14 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_api::gateway;
+use skiff_api::mesh::ISTIO_ROOT_NAMESPACE;
 use skiff_api::mesh::policy::selects_istio_gateway;
 use skiff_api::messages::DOES_NOT_EXIST;
 use skiff_gateway_dataplane::table::Policy;
 use skiff_gateway_dataplane::table::traffic::{Attribute, Authorization, Rule};
 use skiff_mesh_identity::directory::Workload;
 
-use super::fields::{ROOT_NAMESPACE, WarningCollector};
+use super::fields::WarningCollector;
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
@@ -67,7 +68,7 @@ impl AccessPolicyForSelectedPods {
             let account = format!("{}/{}", gateway::NAMESPACE, gateway::NAME);
             named(deny_policy(Rule::field(Attribute::ServiceAccount, &[account], &[]).ok()))
         });
-        let is_global = &*key.namespace == ROOT_NAMESPACE
+        let is_global = &*key.namespace == ISTIO_ROOT_NAMESPACE
             && targets.iter().all(|target| target["kind"] == "GatewayClass");
         Self {
             namespace: (!is_global).then(|| key.namespace.clone()),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use http::StatusCode;
 use serde_json::{Value, json};
+use skiff_api::mesh::ISTIO_ROOT_NAMESPACE;
 use skiff_api::untyped::Place as _;
 use skiff_gateway_dataplane::table::{
     AppProtocol, Backend, ConfigResult, Filter, Match, Policy, Route, StreamRoute, Timeouts,
@@ -13,8 +14,7 @@ use skiff_gateway_dataplane::table::{
 
 use super::destination_rule::{DestinationRule, ServiceDestinationRules};
 use super::fields::{
-    HostPattern, ROOT_NAMESPACE, WarningCollector, client_namespaces, parse_duration,
-    positive_number,
+    HostPattern, WarningCollector, client_namespaces, parse_duration, positive_number,
 };
 use super::{ConfigWithWarnings, actions, matches};
 use crate::json::Json as _;
@@ -200,7 +200,7 @@ impl VirtualServiceTranslator<'_> {
         // mesh-wide configuration.
         let rank = match &*key.namespace {
             namespace if *namespace == *service.namespace => 3,
-            ROOT_NAMESPACE => 4,
+            ISTIO_ROOT_NAMESPACE => 4,
             _ => 2,
         };
         let attachment = RouteAttachment::new(service, port, rank, namespaces.unwrap_or_default());

@@ -223,7 +223,7 @@ fn listener_with_routes<const N: usize>(paths: [(&str, Policy); N]) -> Listener 
         let policies = vec![Arc::new(policy)];
         Arc::new(Route { rule: path.into(), matches, policies, ..Route::default() })
     });
-    let serves = Serves::Http(Arc::new(Routes::new(routes.iter().map(|route| ("", route)))));
+    let serves = Serves::Http(Arc::new(Routes::new(routes.iter().map(|route| ("", route)), [])));
     Listener {
         name: Default::default(),
         hostname: Default::default(),

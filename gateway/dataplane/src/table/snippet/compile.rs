@@ -35,7 +35,6 @@ pub struct Compiler {
 /// A note for the user. It reports an nginx directive in an Ingress's annotations that Skiff cannot
 /// apply.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Note {
     /// The first words of the nginx directive that Skiff cannot apply, followed by the reason.
     pub message: String,

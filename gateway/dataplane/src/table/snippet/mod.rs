@@ -38,7 +38,6 @@ pub struct Snippet {
 /// The block of nginx's configuration that contains a snippet. The variants are ordered from the
 /// outermost block to the innermost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Context {
     /// nginx's outermost `http` block, whose directives apply to the requests for all hosts.
     Http,

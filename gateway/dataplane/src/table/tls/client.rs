@@ -1,6 +1,6 @@
 //! TLS settings for connections to a backend.
 
-use std::hash::{BuildHasher, Hash, RandomState};
+use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, LazyLock};
 
 use rustls::client::{ResolvesClientCert, Resumption};
@@ -9,8 +9,8 @@ use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::ServerName;
 
 use super::nistp521::WithP521;
-use super::{Certificate, Identity, dns_name_matches, parse_root_store, subject_alt_names};
-use crate::table::{ConfigResult, Upstream};
+use super::{Certificate, dns_name_matches, parse_root_store, subject_alt_names};
+use crate::table::ConfigResult;
 
 /// The TLS settings for connections to a backend.
 pub struct ClientTls {
@@ -58,40 +58,10 @@ impl ClientTls {
         trust: Trust,
         names: Vec<AltName>,
         client: Option<Certificate>,
-    ) -> Result<Arc<Self>, String> {
-        let resolver = client
-            .clone()
-            .map(|certificate| Arc::new(SingleCertAndKey::from(certificate.key)) as _);
-        Ok(Self::from_cert_resolver(
-            sni,
-            trust,
-            names,
-            resolver,
-            client.as_ref().map(|certificate| &certificate.key.cert),
-        )?)
-    }
-
-    /// Like [`Self::new`], but with a client certificate that can be renewed without creating new
-    /// settings.
-    pub fn with_identity(
-        sni: &str,
-        trust: Trust,
-        names: Vec<AltName>,
-        identity: Arc<Identity>,
-    ) -> Result<Arc<Self>, String> {
-        let id = identity.id;
-        Ok(Self::from_cert_resolver(sni, trust, names, Some(identity), id)?)
-    }
-
-    fn from_cert_resolver(
-        sni: &str,
-        trust: Trust,
-        names: Vec<AltName>,
-        identity: Option<Arc<dyn ResolvesClientCert>>,
-        client: impl Hash,
     ) -> ConfigResult<Arc<Self>> {
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        let fingerprint = HASHER.hash_one((sni, &trust, &names, client));
+        let client_chain = client.as_ref().map(|certificate| &certificate.key.cert);
+        let fingerprint = HASHER.hash_one((sni, &trust, &names, client_chain));
         let server_name = (!sni.is_empty()).then(|| ServerName::try_from(sni.to_owned()));
         let server_name =
             server_name.transpose().map_err(|_| format!("{sni:?} is not a host name"))?;
@@ -110,29 +80,17 @@ impl ClientTls {
                 Box::new(move |leaf| is_issued_for_any(leaf, &names)),
             ),
         };
+        let resolver = client.map(|certificate| -> Arc<dyn ResolvesClientCert> {
+            Arc::new(SingleCertAndKey::from(certificate.key))
+        });
         let no_roots = skiff_http::Trust::bundle(Vec::new());
-        let mut config = skiff_http::client_config(no_roots, identity, &[]);
+        let mut config = skiff_http::client_config(no_roots, resolver, &[]);
         config.dangerous().set_certificate_verifier(Arc::new(WithP521(trust)));
         // Session resumption is turned off for three reasons. First, connections are pooled anyway.
         // Second, a session cache for each route would cost memory. Third, a resumed session would
         // keep using the certificates from before a renewal.
         config.resumption = Resumption::disabled();
         Ok(Arc::new(Self { server_name, config, fingerprint }))
-    }
-}
-
-impl Upstream {
-    /// Like [`Self::from_url`], but if `ca_pem` is given, its CA certificates are trusted instead
-    /// of those of the operating system.
-    pub fn trusting(url: &str, ca_pem: Option<Vec<u8>>) -> Result<(Self, String), String> {
-        let (mut upstream, target) = Self::from_url(url)?;
-        if let Some(pem) = ca_pem {
-            let name = upstream.tls.as_ref().and_then(|tls| tls.server_name.clone());
-            let name =
-                name.ok_or_else(|| format!("a CA is set, but {url:?} is not an https URL"))?;
-            upstream.tls = Some(ClientTls::new(&name.to_str(), Trust::Pem(pem), Vec::new(), None)?);
-        }
-        Ok((upstream, target))
     }
 }
 

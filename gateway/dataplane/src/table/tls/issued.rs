@@ -16,12 +16,6 @@ use super::{CRYPTO_PROVIDER, Certificate};
 #[derive(Debug, Default)]
 pub struct Issued(RwLock<BTreeMap<u8, CertificatesWithSharedKey>>);
 
-// In published versions of this crate, `Issued` implements `UnwindSafe` and `RefUnwindSafe`. The
-// compiler does not derive these two traits for a type with a `parking_lot` lock, so they are
-// implemented explicitly.
-impl std::panic::UnwindSafe for Issued {}
-impl std::panic::RefUnwindSafe for Issued {}
-
 #[derive(Debug)]
 struct CertificatesWithSharedKey {
     key: Arc<dyn SigningKey>,

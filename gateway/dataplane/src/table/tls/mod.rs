@@ -2,7 +2,6 @@
 
 mod authorities;
 mod client;
-mod identity;
 mod issuers;
 mod mesh;
 mod nistp521;
@@ -14,7 +13,6 @@ use std::sync::{Arc, LazyLock};
 
 pub use authorities::Authorities;
 pub use client::{AltName, ClientTls, Trust};
-pub use identity::Identity;
 pub(super) use issuers::ClientAuthoritiesByHost;
 pub use mesh::{MESH_HTTP, MESH_TCP, MeshIdentity, spiffe_id};
 use rustls::RootCertStore;

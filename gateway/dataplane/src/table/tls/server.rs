@@ -13,7 +13,7 @@ use rustls::sign::CertifiedKey;
 use skiff_http::{AnyClient, KnownClient};
 
 use super::nistp521::WithP521;
-use super::{Authorities, CRYPTO_PROVIDER, Certificate, Identity, parse_root_store};
+use super::{Authorities, CRYPTO_PROVIDER, Certificate, parse_root_store};
 use crate::table::{ConfigResult, host_patterns};
 
 /// A listener's settings for terminating TLS.
@@ -46,16 +46,19 @@ impl ServerTls {
         for (host, certificate) in certificates {
             by_host.0.entry(host.trim_start_matches('*').to_owned()).or_default().push(certificate);
         }
-        Ok(Self::from_cert_resolver(Arc::new(by_host), validation)?)
-    }
-
-    /// Creates a listener's TLS settings, which present the certificate in `identity` to every
-    /// client. The certificate can be renewed later without creating new TLS settings.
-    pub fn with_identity(
-        identity: Arc<Identity>,
-        validation: Option<ClientValidation>,
-    ) -> Result<Arc<Self>, String> {
-        Ok(Self::from_cert_resolver(identity, validation)?)
+        let verifier = match &validation {
+            None => WebPkiClientVerifier::no_client_auth(),
+            Some(ClientValidation { ca_pem, optional: true }) => {
+                Arc::new(WithP521(AnyClient(parse_root_store(ca_pem)?.subjects())))
+            }
+            Some(ClientValidation { ca_pem, optional: false }) => Arc::new(WithP521(
+                KnownClient::new(parse_root_store(ca_pem)?).map_err(|err| err.to_string())?,
+            )),
+        };
+        let stream = server_config(verifier, Arc::new(by_host));
+        let mut http = stream.clone();
+        http.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+        Ok(Arc::new(Self { http: Arc::new(http), stream: Arc::new(stream), validation }))
     }
 
     /// Returns an HTTP configuration whose handshake requests a client certificate, which the
@@ -82,25 +85,6 @@ impl ServerTls {
         // resumed.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         Arc::new(config)
-    }
-
-    fn from_cert_resolver(
-        resolver: Arc<dyn ResolvesServerCert>,
-        validation: Option<ClientValidation>,
-    ) -> ConfigResult<Arc<Self>> {
-        let verifier = match &validation {
-            None => WebPkiClientVerifier::no_client_auth(),
-            Some(ClientValidation { ca_pem, optional: true }) => {
-                Arc::new(WithP521(AnyClient(parse_root_store(ca_pem)?.subjects())))
-            }
-            Some(ClientValidation { ca_pem, optional: false }) => Arc::new(WithP521(
-                KnownClient::new(parse_root_store(ca_pem)?).map_err(|err| err.to_string())?,
-            )),
-        };
-        let stream = server_config(verifier, resolver);
-        let mut http = stream.clone();
-        http.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
-        Ok(Arc::new(Self { http: Arc::new(http), stream: Arc::new(stream), validation }))
     }
 }
 

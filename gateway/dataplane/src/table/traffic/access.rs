@@ -17,13 +17,12 @@ use crate::table::{Authorities, ExternalAuth, Pattern, Policy, Route, Template, 
 /// mesh's mutual TLS and authorization rules. Simpler checks, such as address lists and passwords,
 /// are fields of `Policy` itself.
 #[derive(Clone, Default)]
-#[non_exhaustive]
 pub struct Access {
     /// The check of the client's TLS certificate. It runs first, and it must pass even if
     /// `satisfy_any` is set.
     pub client_certificate: Option<ClientCertificate>,
     /// Authentication by an external HTTP service.
-    pub external: Option<Box<Subrequest>>,
+    pub external: Option<Box<ExternalAuth>>,
     /// If this is set, one successful check is enough. The client must have one of these addresses,
     /// send the correct password, or be accepted by the external service.
     pub satisfy_any: Option<Addresses>,
@@ -40,7 +39,6 @@ pub struct Access {
 
 /// Client addresses that need no credentials.
 #[derive(Clone, Default)]
-#[non_exhaustive]
 pub struct Addresses {
     /// The address ranges whose clients need no credentials.
     pub allow: Vec<IpNet>,
@@ -50,7 +48,6 @@ pub struct Addresses {
 
 /// Authentication by a TLS client certificate.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct ClientCertificate {
     /// The certificate authorities that may sign a client's certificate.
     pub authorities: Arc<Authorities>,
@@ -68,21 +65,8 @@ pub struct ClientCertificate {
     pub is_forwarded: bool,
 }
 
-/// The settings for external authentication: the subrequest to send to the service, and how its
-/// response is used.
-#[derive(Clone)]
-#[non_exhaustive]
-pub struct Subrequest {
-    /// The authentication service, and the headers that are exchanged with it.
-    pub service: ExternalAuth,
-    /// The optional settings for calling the authentication service, such as the HTTP method, extra
-    /// headers and the caching of responses.
-    pub options: SubrequestOptions,
-}
-
 /// The optional settings of external authentication.
 #[derive(Clone, Default)]
-#[non_exhaustive]
 pub struct SubrequestOptions {
     /// The HTTP method of the subrequest, if it should differ from the default.
     pub method: Option<Method>,
@@ -161,13 +145,6 @@ impl ClientCertificate {
             error_page: None,
             is_forwarded: false,
         }
-    }
-}
-
-impl Subrequest {
-    /// Combines an authentication service with the options for calling it.
-    pub fn new(service: ExternalAuth, options: SubrequestOptions) -> Box<Self> {
-        Box::new(Self { service, options })
     }
 }
 

@@ -11,7 +11,6 @@ use crate::table::{ConfigResult, Dialler, Template};
 /// The settings for load balancing, buffering and failover. If several policies set the same field,
 /// the policy that is closest to the route takes precedence.
 #[derive(Clone, Default)]
-#[non_exhaustive]
 pub struct Delivery {
     /// The algorithm that chooses an endpoint. The default is round robin.
     pub balance: Option<Balance>,
@@ -51,7 +50,6 @@ pub struct Delivery {
 
 /// Limits on the load that one client may put on one backend. A client is a pod or a gateway.
 #[derive(Clone, Debug, Default, Hash)]
-#[non_exhaustive]
 pub struct ConnectionPool {
     /// The maximum number of connections in use. TCP streams and HTTP/1 connections count.
     pub max_connections: Option<u32>,
@@ -65,7 +63,6 @@ pub struct ConnectionPool {
 
 /// A load-balancing algorithm. If a request has session affinity, the affinity takes precedence.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Balance {
     /// Chooses each endpoint in turn.
     RoundRobin,
@@ -86,7 +83,6 @@ pub enum Balance {
 /// The settings for outlier detection, which temporarily ejects failing endpoints from load
 /// balancing.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Ejection {
     /// An endpoint is ejected after this many failures in a row. Errors, timeouts and 5xx responses
     /// count as failures. The default is 5.
@@ -104,7 +100,6 @@ pub struct Ejection {
 /// The conditions for sending a request to the next endpoint, as in nginx's `proxy_next_upstream`.
 /// In the default value, no condition is turned on.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Failover {
     /// Try the next endpoint if the connection fails before the response arrives.
     pub on_error: bool,

@@ -12,7 +12,6 @@ use crate::table::{Route, Upstream};
 /// A policy's settings that change requests and responses, such as nginx configuration from
 /// annotations, and error pages. Simpler changes are configured in a route's `filters` instead.
 #[derive(Clone, Default)]
-#[non_exhaustive]
 pub struct Edits {
     /// The nginx snippets. They apply in this order.
     pub snippets: Vec<Arc<Snippet>>,
@@ -40,7 +39,6 @@ pub struct Edits {
 /// A server that gets copies of requests. The copies are sent to a configured URL instead of the
 /// original URL.
 #[derive(Clone, Default)]
-#[non_exhaustive]
 pub struct Mirror {
     /// The server that receives a copy of each request.
     pub upstream: Upstream,

@@ -143,6 +143,6 @@ impl Traffic {
             JwtKeys::Url(source) => Some(&source.upstream),
             JwtKeys::Fixed(_) => None,
         });
-        self.access.external.iter().map(|external| &external.service.upstream).chain(keys)
+        self.access.external.iter().map(|external| &external.upstream).chain(keys)
     }
 }

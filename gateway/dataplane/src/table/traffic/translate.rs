@@ -12,7 +12,7 @@ use http::HeaderName;
 use ipnet::IpNet;
 use serde_json::Value;
 
-use super::access::{Access, JwksSource, Subrequest};
+use super::access::{Access, JwksSource, SubrequestOptions};
 use super::grpc_binding::Transcoder;
 use super::jwt_keys::VerificationKey;
 use super::{
@@ -151,7 +151,11 @@ fn parse_basic_auth(spec: &Value, read: Read<'_>) -> ConfigResult<BasicAuth> {
         .remove("auth")
         .ok_or("the Secret has no key auth, which must contain the htpasswd file")?;
     let realm = spec["realm"].as_str().unwrap_or("Restricted");
-    Ok(BasicAuth::from_htpasswd(realm, &String::from_utf8_lossy(&file))?)
+    let (auth, skipped) = BasicAuth::from_htpasswd(realm, &String::from_utf8_lossy(&file))?;
+    if let Some(ConfigError { message: cause, .. }) = skipped {
+        tracing::warn!(realm, cause, "skipped a line of an htpasswd file, so a user cannot log in");
+    }
+    Ok(auth)
 }
 
 fn parse_api_keys(spec: &Value, read: Read<'_>) -> ConfigResult<ApiKeyAuthSettings> {
@@ -171,7 +175,7 @@ fn parse_api_keys(spec: &Value, read: Read<'_>) -> ConfigResult<ApiKeyAuthSettin
 fn parse_jwt(namespace: &str, spec: &Value, read: Read<'_>) -> ConfigResult<JwtSettings> {
     let keys = match (spec["jwksURL"].as_str(), spec.get("secretRef"), spec.get("configMapRef")) {
         (Some(url), None, None) => {
-            let (upstream, target) = Upstream::trusting(url, load_ca_certificates(spec, read)?)?;
+            let (upstream, target) = Upstream::from_url(url, load_ca_certificates(spec, read)?)?;
             let trust = upstream.tls.as_ref().map(|tls| tls.fingerprint);
             let id = truncated_sha256(format!("{namespace} {url} {trust:?}").as_bytes());
             JwtKeys::Url(JwksSource { url: url.to_owned(), upstream, target, id })
@@ -244,20 +248,20 @@ fn load_ca_certificates(spec: &Value, read: Read<'_>) -> ConfigResult<Option<Vec
     Ok((!bundles.is_empty()).then(|| bundles.join(&b'\n')))
 }
 
-fn parse_external_auth(spec: &Value, read: Read<'_>) -> ConfigResult<Box<Subrequest>> {
+fn parse_external_auth(spec: &Value, read: Read<'_>) -> ConfigResult<Box<ExternalAuth>> {
     let (upstream, target) =
-        Upstream::trusting(str_or_empty(&spec["url"]), load_ca_certificates(spec, read)?)?;
+        Upstream::from_url(str_or_empty(&spec["url"]), load_ca_certificates(spec, read)?)?;
     let names = |list: &Value| {
         array_items(list).map(|name| editable_header_name(str_or_empty(name))).collect()
     };
-    let service = ExternalAuth {
+    Ok(Box::new(ExternalAuth {
         upstream,
         target: AuthTarget::Fixed(Template::parse(&target)?),
         request_headers: optional_field(spec, "requestHeaders", names)?,
         response_headers: optional_field(spec, "responseHeaders", names)?.unwrap_or_default(),
         signin: spec["signinURL"].as_str().map(Template::parse).transpose()?,
-    };
-    Ok(Subrequest::new(service, Default::default()))
+        options: SubrequestOptions::default(),
+    }))
 }
 
 fn parse_compression(spec: &Value) -> Arc<Compression> {

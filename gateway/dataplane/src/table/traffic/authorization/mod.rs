@@ -67,7 +67,6 @@ pub struct Caller<'a> {
 
 /// The reason why a client is rejected. Policies are identified by their names.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Denial {
     /// The client has no mesh identity, but the policy's mutual TLS mode is `Strict`.
     #[error("{0} requires mutual TLS")]

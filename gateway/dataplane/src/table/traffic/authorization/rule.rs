@@ -29,7 +29,6 @@ pub enum Rule {
 
 /// A property of a connection or a request that a rule can check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Attribute {
     /// The client's SPIFFE id without `spiffe://`.
     Principal,
