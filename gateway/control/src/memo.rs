@@ -5,13 +5,14 @@
 //! A translation gets other objects only from a `Reader`. The reader records each requested object,
 //! even if the object does not exist. So nobody has to maintain a list of dependencies by hand.
 
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 use skiff_api::messages::{DOES_NOT_EXIST, HAS_NO_KEY};
 use skiff_gateway_dataplane::table::{ConfigResult, invalid};
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use crate::issued::HostCertificates;
 use crate::json::Json as _;

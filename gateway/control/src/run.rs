@@ -21,9 +21,8 @@ use crate::kind::{Kind, ObjectKey};
 use crate::member::Membership;
 use crate::model::{GatewayModel, HostPorts};
 use crate::objects::{ObjectChanges, WatchedObjects};
-use crate::publish::address::{
-    BALANCER_REASON_PREFIX, BoundPort, Reachability, explain_port_in_use,
-};
+use crate::ports::PortUnavailable;
+use crate::publish::address::{BoundPort, Reachability, explain_port_in_use};
 use crate::publish::{GatewayPod, WritePlanner, host_ports_of, ready_pods};
 use crate::settings::Settings;
 use crate::shutdown::{Shutdown, ShutdownWaitReason};
@@ -359,14 +358,14 @@ impl GatewayState {
         let earlier_reason = |port: &Port| {
             let same_port =
                 self.bound.iter().filter(|bound| !is_retry && bound.port.number == port.number);
-            let mut explanations = same_port.filter_map(|bound| bound.unavailable.clone());
-            explanations.find(|text| text.starts_with(BALANCER_REASON_PREFIX))
+            let mut reasons = same_port.filter_map(|bound| bound.unavailable.clone());
+            reasons.find(|reason| matches!(reason, PortUnavailable::HeldByBalancer(_)))
         };
         let explain = |error: &io::Error, port: &Port| match error.kind() {
             io::ErrorKind::AddrInUse => earlier_reason(port).unwrap_or_else(|| {
                 explain_port_in_use(&self.objects, &self.config.addresses, port)
             }),
-            _ => error.to_string(),
+            _ => PortUnavailable::CannotListen(error.to_string()),
         };
         let bound = placements.into_iter().map(|placement| BoundPort {
             frontend: placement.frontend,
@@ -379,7 +378,7 @@ impl GatewayState {
                 Ok(sockets) => results[sockets]
                     .iter()
                     .find_map(|result| Some(explain(result.as_ref().err()?, &placement.port))),
-                Err(reason) => Some(reason.to_string()),
+                Err(reason) => Some(reason),
             },
         });
         self.bound = bound.collect();

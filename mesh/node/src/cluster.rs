@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use rand::seq::IndexedRandom as _;
 use skiff_gateway_control::mesh::Table;
+use skiff_gateway_dataplane::server::NotServed;
 use skiff_gateway_dataplane::table::Address;
 use skiff_mesh_capture::{Link, Scope};
 use skiff_mesh_identity::Certificates;
@@ -35,25 +36,10 @@ pub(crate) struct Cluster {
     pub(crate) ranges_rx: watch::Receiver<Option<ServiceRanges>>,
 }
 
-/// The reason why the mesh proxy does not serve a pod's connections.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum PodNotServedError {
-    #[error("the mesh proxy has not loaded the routes and policies yet")]
-    PoliciesNotLoaded,
-    #[error("the pod has ended")]
-    PodEnded,
-}
-
-impl From<PodNotServedError> for String {
-    fn from(error: PodNotServedError) -> Self {
-        error.to_string()
-    }
-}
-
 impl Cluster {
     /// Returns the newest routing table, which contains the routes and the access rules.
-    pub(crate) fn routing_table(&self) -> Result<Arc<Table>, PodNotServedError> {
-        self.table_rx.borrow().clone().ok_or(PodNotServedError::PoliciesNotLoaded)
+    pub(crate) fn routing_table(&self) -> Result<Arc<Table>, NotServed> {
+        self.table_rx.borrow().clone().ok_or(NotServed::PoliciesNotLoaded)
     }
 
     /// Returns two inputs for the agent's nftables rules. The first has the destinations that must

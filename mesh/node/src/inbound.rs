@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use futures::future::{BoxFuture, ready};
 use rustls::ServerConfig;
-use skiff_gateway_dataplane::server::{Hop, Peer};
+use skiff_gateway_dataplane::server::{Hop, NotServed, Peer};
 use skiff_gateway_dataplane::table::{ClientTls, Destination, Dial, Dialler};
 use skiff_gateway_dataplane::telemetry::observer::Observer;
 use skiff_mesh_capture::Namespace;
@@ -32,11 +32,11 @@ pub(crate) struct InboundConnectionHandler {
 }
 
 impl Hop for InboundConnectionHandler {
-    fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
+    fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, NotServed> {
         let table = self.cluster.routing_table()?;
         let pod = self.pod.running_workload()?;
         let to = peer.destination.filter(|to| pod.addresses.contains(&to.ip()));
-        let to = to.ok_or("the connection's original destination is not an address of this pod")?;
+        let to = to.ok_or(NotServed::ForeignDestination)?;
         Ok(Arc::new(Destination {
             speaks: table.declared(&pod, to.port()),
             policies: self.pod.policies_for_port(&table, to.port()),

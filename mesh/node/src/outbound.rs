@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use skiff_gateway_dataplane::server::{Hop, Peer};
+use skiff_gateway_dataplane::server::{Hop, NotServed, Peer};
 use skiff_gateway_dataplane::table::{ClientTls, Destination, Dial, Dialler};
 use skiff_gateway_dataplane::telemetry::observer::Observer;
 use skiff_mesh_capture::Namespace;
@@ -51,8 +51,8 @@ impl Hop for OutboundConnectionHandler {
     /// unknown address is not an error here. Open connections can then survive the deletion of
     /// their Service. A new connection to such an address fails later, when the proxy connects to
     /// it.
-    fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
-        let to = peer.destination.ok_or("the connection's original destination is unknown")?;
+    fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, NotServed> {
+        let to = peer.destination.ok_or(NotServed::UnknownDestination)?;
         let table = self.cluster.routing_table()?;
         let directory = &self.cluster.directory;
         if let Some(service) = table.outbound(&*self.pod.running_workload()?, to) {

@@ -7,12 +7,11 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use skiff_gateway_control::mesh::Table;
+use skiff_gateway_dataplane::server::NotServed;
 use skiff_gateway_dataplane::table::Policy;
 use skiff_gateway_dataplane::table::traffic::Guards;
 use skiff_mesh_capture::{Guarded, PodInfo};
 use skiff_mesh_identity::directory::{Directory, Workload};
-
-use crate::cluster::PodNotServedError;
 
 /// The newest description of a pod on this node. All connections of the pod share it.
 #[derive(Default)]
@@ -67,9 +66,9 @@ impl LocalPod {
     /// The error makes the proxy close the pod's connections. They must close while the pod still
     /// has a network. Open connections would also keep the pod's network namespace and private key
     /// in memory.
-    pub(crate) fn running_workload(&self) -> Result<Arc<Workload>, PodNotServedError> {
+    pub(crate) fn running_workload(&self) -> Result<Arc<Workload>, NotServed> {
         let state = self.0.read();
-        if state.has_ended { Err(PodNotServedError::PodEnded) } else { Ok(state.workload.clone()) }
+        if state.has_ended { Err(NotServed::PodEnded) } else { Ok(state.workload.clone()) }
     }
 
     /// Returns the policies that apply to a port of the pod. A pod that is leaving the mesh has

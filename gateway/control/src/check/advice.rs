@@ -15,7 +15,8 @@ pub(super) const USE_NGINX_DEFAULTS_ADVICE: &str =
     "set ingress-nginx-defaults: \"true\" in the ConfigMap kube-system/skiff-gateway";
 
 /// Each pair contains a name and some advice. The name belongs to an annotation, a setting or an
-/// nginx directive. The advice is appended to every warning that contains the name.
+/// nginx directive. A warning quotes the user's annotation, setting or directive, and the advice is
+/// appended to every warning that contains the name.
 const ALTERNATIVES: [(&str, &str); 13] = [
     ("modsecurity", "a web application firewall has to run in front of the gateway, or in the pod"),
     ("FCGI", "run an HTTP server in the pod"),

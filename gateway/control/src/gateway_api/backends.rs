@@ -35,7 +35,7 @@ impl RulesBuilder<'_> {
     pub(super) fn resolve_backends(&mut self, rule: &Value) -> Vec<Backend> {
         let backend = |reference: &Value| Backend {
             weight: reference["weight"].number().unwrap_or(1),
-            upstream: self.resolve_upstream(reference).map_err(String::from),
+            upstream: self.resolve_upstream(reference),
             filters: self.translate_filters(&reference["filters"]),
         };
         rule["backendRefs"].list().iter().map(backend).collect()

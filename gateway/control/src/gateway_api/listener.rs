@@ -233,7 +233,7 @@ impl Listener {
         if certificates.is_empty() {
             return Err("the listener has no certificate; set tls.certificateRefs".into());
         }
-        Ok(ServerTls::new(certificates, validation)?)
+        ServerTls::new(certificates, validation)
     }
 
     fn conflict_with(&self, other: &Self) -> Option<Problem> {
@@ -292,10 +292,10 @@ fn tls_from_ingress_ca(
              or the TLS option {HOSTS_OPTION}"
         ));
     }
-    Ok(ServerTls::new(
+    ServerTls::new(
         vec![(String::new(), reader.issued_certificates().listener_certificate()?)],
         validation,
-    )?)
+    )
 }
 
 impl AllowedNamespaces {

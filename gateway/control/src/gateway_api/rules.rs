@@ -7,8 +7,8 @@ use http::StatusCode;
 use serde_json::Value;
 use skiff_api::gateway::short_hash;
 use skiff_gateway_dataplane::table::{
-    Affinity, Condition, ConfigResult, Filter, Match, PathMatch, Pattern, Retry, Route,
-    StreamRoute, Timeouts, ValueMatch,
+    Affinity, Condition, ConfigError, ConfigResult, Filter, Match, PathMatch, Pattern, Retry,
+    Route, StreamRoute, Timeouts, ValueMatch,
 };
 
 use super::backends::{BackendClient, RulesBuilder};
@@ -97,7 +97,7 @@ fn translate_http_rule(
     builder: &mut RulesBuilder<'_>,
     index: usize,
     rule: &Value,
-    errors: &mut Vec<String>,
+    errors: &mut Vec<ConfigError>,
 ) -> Route {
     let TranslationContext { key, reader, policies, .. } = builder.scope;
     let specs = match rule["matches"].list() {
@@ -130,19 +130,16 @@ fn translate_http_rule(
     }
 }
 
-fn ok_or_record_error<T>(
-    result: Result<T, impl Into<String>>,
-    errors: &mut Vec<String>,
-) -> Option<T> {
-    result.map_err(|error| errors.push(error.into())).ok()
+fn ok_or_record_error<T>(result: ConfigResult<T>, errors: &mut Vec<ConfigError>) -> Option<T> {
+    result.map_err(|error| errors.push(error)).ok()
 }
 
-fn translate_match(kind: Kind, spec: &Value, errors: &mut Vec<String>) -> Match {
-    let pattern = |text: &str, errors: &mut Vec<String>| {
+fn translate_match(kind: Kind, spec: &Value, errors: &mut Vec<ConfigError>) -> Match {
+    let pattern = |text: &str, errors: &mut Vec<ConfigError>| {
         ok_or_record_error(Pattern::whole(text), errors)
             .unwrap_or_else(|| Pattern::literal_prefix(text))
     };
-    let value = |entry: &Value, errors: &mut Vec<String>| match entry["type"].text() {
+    let value = |entry: &Value, errors: &mut Vec<ConfigError>| match entry["type"].text() {
         REGEX_MATCH_TYPE => ValueMatch::Regex(pattern(entry["value"].text(), errors)),
         _ => ValueMatch::Exact(entry["value"].text().to_owned()),
     };

@@ -349,13 +349,13 @@ impl Variables {
     }
 
     pub(super) fn parse_text(&self, text: &str) -> ConfigResult<Text> {
-        Ok(self.compiler.value(text)?)
+        self.compiler.value(text)
     }
 
     pub(super) fn parse_template(&self, text: &str) -> ConfigResult<Template> {
         let with_snippet =
             |_| self.compiler.template(text).inspect(|_| self.needs_snippet.set(true));
-        Ok(Template::parse(text).or_else(with_snippet)?)
+        Template::parse(text).or_else(with_snippet)
     }
 
     /// The proxy computes some nginx variables only for routes that have an nginx configuration

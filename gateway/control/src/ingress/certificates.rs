@@ -186,7 +186,7 @@ impl IngressTls {
             self.server = server
                 .inspect_err(|error| {
                     tracing::error!(
-                        error,
+                        error = error.message,
                         "cannot serve HTTPS for Ingresses, because the TLS settings cannot be built"
                     )
                 })

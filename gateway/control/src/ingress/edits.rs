@@ -273,7 +273,7 @@ impl EditsBuilder<'_, '_> {
                 .map(|()| mirror)
         });
         let Some(mut mirror) = mirror else { return };
-        let host = self.annotations.with("mirror-host", |text| Ok(self.compiler.value(text)?));
+        let host = self.annotations.with("mirror-host", |text| self.compiler.value(text));
         mirror.host = host.unwrap_or(mirror.host);
         mirror.omits_body = self.annotations.flag("mirror-request-body") == Some(false);
         self.planned.route_edits.mirror = Some(Box::new(mirror));

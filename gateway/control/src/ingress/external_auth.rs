@@ -216,7 +216,7 @@ fn read_subrequest_headers(
 
 fn read_auth_cache(annotations: &mut Annotations<'_>) -> Option<AuthCache> {
     const DURATION: &str = "auth-cache-duration";
-    let key = annotations.with("auth-cache-key", |text| Ok(Text::parse(text)?))?;
+    let key = annotations.with("auth-cache-key", Text::parse)?;
     let listed = parse_cache_lifetimes(annotations.text(DURATION).unwrap_or("200 202 401 5m"));
     if listed.is_none() {
         let error = invalid!(

@@ -61,11 +61,11 @@ fn read_client_certificate_check(
     });
     let depth = annotations.parsed::<usize>("auth-tls-verify-depth").unwrap_or(1).max(1);
     let error_page = annotations.with("auth-tls-error-page", |url| match url.contains("://") {
-        true => Ok(Template::parse(url)?),
+        true => Template::parse(url),
         false => Err(invalid!("{url:?} is not an absolute URL with a scheme such as https://")),
     });
     let is_forwarded = annotations.flag("auth-tls-pass-certificate-to-upstream") == Some(true);
-    let subject = annotations.checked("auth-tls-match-cn", |text| Ok(Pattern::anywhere(text)?))?;
+    let subject = annotations.checked("auth-tls-match-cn", Pattern::anywhere)?;
     if mode == Some("off") && subject.is_none() {
         return Ok(None);
     }
@@ -126,5 +126,5 @@ pub(super) fn read_backend_tls(annotations: &mut Annotations<'_>) -> ConfigResul
     let sni = name.filter(|_| sends_name).unwrap_or("0.0.0.0");
     let verified_name =
         name.filter(|_| !sends_name).map(|name| AltName::Dns(name.to_ascii_lowercase()));
-    Ok(ClientTls::new(sni, trust, Vec::from_iter(verified_name), client)?)
+    ClientTls::new(sni, trust, Vec::from_iter(verified_name), client)
 }

@@ -150,7 +150,7 @@ impl IngressOptions {
                 if is_absolute && url.starts_with('/') { "$scheme://$http_host" } else { "" };
             [origin, url].concat()
         };
-        self.app_root = annotations.with("app-root", |url| Ok(Template::parse(&absolute(url))?));
+        self.app_root = annotations.with("app-root", |url| Template::parse(&absolute(url)));
         let location = |url: &str| variables.parse_template(&absolute(url));
         self.redirects_www = annotations.flag("from-to-www-redirect") == Some(true);
         for (name, default) in [

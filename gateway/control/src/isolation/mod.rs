@@ -154,10 +154,7 @@ impl NamespaceIsolation {
         Fence::new(&id, move |address| {
             // Node ports are also reachable at local addresses that the Node object does not list.
             let is_local = is_local_address(address.ip());
-            directory
-                .read()
-                .check_connection_is_permitted(&permissions, address, is_local)
-                .map_err(String::from)
+            directory.read().check_connection_is_permitted(&permissions, address, is_local)
         })
     }
 }

@@ -194,7 +194,7 @@ fn external_host_endpoints(address: Address) -> Arc<Endpoints> {
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
         };
         if is_link_local || to.ip().is_loopback() || to.ip().is_unspecified() {
-            return Err(format!(
+            return Err(invalid!(
                 "cannot connect to {to}, because that address is local to the client (it is a \
                  loopback, link-local or unspecified address); correct the Service's \
                  externalName"

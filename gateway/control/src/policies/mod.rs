@@ -176,7 +176,7 @@ impl BackendTlsPlan {
             _ => AltName::Dns(name["hostname"].text().to_owned()),
         };
         let names = self.validation["subjectAltNames"].list().iter().map(alt_name);
-        Ok(ClientTls::new(self.validation["hostname"].text(), trust, names.collect(), client)?)
+        ClientTls::new(self.validation["hostname"].text(), trust, names.collect(), client)
     }
 }
 

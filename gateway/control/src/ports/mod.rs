@@ -71,6 +71,13 @@ pub(crate) enum PortUnavailable {
     HeldByIngresses,
     #[error("{0} already serves the requested hosts on this port")]
     HostsHeld(ObjectKey),
+    #[error("the LoadBalancer {0} has it")]
+    HeldByBalancer(ObjectKey),
+    #[error("another program listens on it")]
+    HeldByProgram,
+    /// Opening the socket has failed for another reason. The field is the system's message.
+    #[error("{0}")]
+    CannotListen(String),
 }
 
 /// Records which ports of the nodes are assigned to each Gateway and to the Ingresses. Every node

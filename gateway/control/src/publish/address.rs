@@ -28,16 +28,13 @@ use crate::isolation::audience::{
 use crate::json::{Json as _, has_desired_fields};
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::{SERVICE_LABEL, WatchedObjects};
-use crate::ports::{BALANCED, HOLDS, RESTRICTED, port_name, transport_protocol};
+use crate::ports::{BALANCED, HOLDS, PortUnavailable, RESTRICTED, port_name, transport_protocol};
 use crate::problem::Problem;
 use crate::translation::{FrontendPortGroup, UNAVAILABLE, key_of_exposing_service};
 
 /// The annotation that contains a hash of the applied object. If a field is no longer desired, the
 /// hash changes, so the gateway notices that it must apply the object again.
 const APPLIED_HASH_ANNOTATION: &str = "skiff.dev/applied";
-/// If the gateway cannot open a port of the node because a LoadBalancer Service uses it, the
-/// reported reason starts with these words.
-pub(crate) const BALANCER_REASON_PREFIX: &str = "the LoadBalancer";
 /// The maximum number of node addresses to publish. A Gateway's status has room for only 16
 /// addresses in total.
 const MAX_NODE_ADDRESSES: usize = 12;
@@ -51,7 +48,7 @@ pub(crate) struct BoundPort {
     pub(crate) private: Vec<SocketAddr>,
     /// The reason why this gateway pod does not listen on the requested port, such as 80, at its
     /// node's addresses.
-    pub(crate) unavailable: Option<String>,
+    pub(crate) unavailable: Option<PortUnavailable>,
 }
 
 /// The addresses where clients can reach a Gateway or the Ingresses. The struct also lists the
@@ -219,7 +216,7 @@ pub(crate) fn explain_port_in_use(
     objects: &WatchedObjects,
     addresses: &[IpAddr],
     port: &Port,
-) -> String {
+) -> PortUnavailable {
     let is_here =
         |entry: &Value| entry["ip"].text().parse().is_ok_and(|ip| addresses.contains(&ip));
     let is_same = |entry: &Value| {
@@ -230,8 +227,8 @@ pub(crate) fn explain_port_in_use(
             && service.value()["spec"]["ports"].list().iter().any(is_same)
     });
     match balancer {
-        Some((service, _)) => format!("{BALANCER_REASON_PREFIX} {service} has it"),
-        None => "another program listens on it".to_owned(),
+        Some((service, _)) => PortUnavailable::HeldByBalancer(service.clone()),
+        None => PortUnavailable::HeldByProgram,
     }
 }
 
@@ -395,7 +392,8 @@ impl WritePlanner<'_> {
             Some(json!({"name": port_name(port), "protocol": transport_protocol(port), "port": number}))
         });
         let reasons = bound.filter_map(|bound| {
-            Some((format!("{UNAVAILABLE}{}", port_name(&bound.port)), bound.unavailable.clone()?))
+            let reason = bound.unavailable.as_ref()?;
+            Some((format!("{UNAVAILABLE}{}", port_name(&bound.port)), reason.to_string()))
         });
         let ownership_record = self.is_leader().then(|| {
             self.model.host_port_assignments.holders.format_assigned_ports_and_hosts(frontend)

@@ -246,7 +246,7 @@ fn the_message_for_a_busy_port_mentions_the_load_balancer_that_uses_it() {
         let service = json!({"spec": {"ports": [{"port": port, "protocol": "TCP"}]},
             "status": {"loadBalancer": {"ingress": [{"ip": ip}]}}});
         cluster.put(Kind::Service, "b/lb", &service.to_string());
-        let message = explain_port_in_use(&cluster.objects, &node, &placements[0].port);
+        let message = explain_port_in_use(&cluster.objects, &node, &placements[0].port).to_string();
         assert!(message.contains(holder), "{message}");
     }
 }

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use forwarding::Edge;
-pub use listen::{Hop, Serving, Side};
+pub use listen::{Hop, NotServed, Serving, Side};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use listen::{fuzzing, hop_fuzzing};
 use parking_lot::{Mutex, RwLock};

@@ -12,7 +12,7 @@ pub struct Backend {
     pub weight: u32,
     /// The destination, or the reason why the backend reference is invalid. Requests for an invalid
     /// backend get status 500.
-    pub upstream: Result<Upstream, String>,
+    pub upstream: ConfigResult<Upstream>,
     /// The filters for requests to this backend. They are applied after the route's filters.
     pub filters: Vec<Filter>,
 }

@@ -64,11 +64,3 @@ impl From<&str> for ConfigError {
         message.to_owned().into()
     }
 }
-
-/// This conversion exists because functions and fields of the released API use `String` as their
-/// error type.
-impl From<ConfigError> for String {
-    fn from(error: ConfigError) -> Self {
-        error.message
-    }
-}

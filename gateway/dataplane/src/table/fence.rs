@@ -9,7 +9,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-type AddressCheckFn = dyn Fn(SocketAddr) -> Result<(), String> + Send + Sync;
+use super::ConfigResult;
+
+type AddressCheckFn = dyn Fn(SocketAddr) -> ConfigResult<()> + Send + Sync;
 
 /// A check that decides whether a route may connect to a backend's IP address. It acts like a fence
 /// around the route, which keeps the route away from pods of other namespaces.
@@ -25,7 +27,7 @@ impl Fence {
     /// addresses, they must have different texts.
     pub fn new(
         rights: &str,
-        check: impl Fn(SocketAddr) -> Result<(), String> + Send + Sync + 'static,
+        check: impl Fn(SocketAddr) -> ConfigResult<()> + Send + Sync + 'static,
     ) -> Self {
         Self { id: crate::message::truncated_sha256(rights.as_bytes()), check: Arc::new(check) }
     }
@@ -37,7 +39,7 @@ impl Fence {
     }
 
     /// Returns an error with the reason if the route must not connect to `address`.
-    pub fn check(&self, address: SocketAddr) -> Result<(), String> {
+    pub fn check(&self, address: SocketAddr) -> ConfigResult<()> {
         (self.check)(SocketAddr::new(address.ip().to_canonical(), address.port()))
     }
 }

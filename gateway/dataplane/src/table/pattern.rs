@@ -53,24 +53,24 @@ pub(crate) enum RegexEngine {
 
 impl Pattern {
     /// Compiles an expression that must match the whole text, as in the Gateway API.
-    pub fn whole(expression: &str) -> Result<Self, String> {
-        Ok(Self::new(expression, compile_linear("^", expression, "$"))?)
+    pub fn whole(expression: &str) -> ConfigResult<Self> {
+        Self::new(expression, compile_linear("^", expression, "$"))
     }
 
     /// Compiles an expression that must match at the start of the text, ignoring case, like a path
     /// in ingress-nginx.
-    pub fn start(expression: &str) -> Result<Self, String> {
+    pub fn start(expression: &str) -> ConfigResult<Self> {
         if !expression.contains(|c: char| METACHARACTERS.contains(c)) {
             return Ok(Self::literal_prefix(expression));
         }
         let engine = compile_linear("(?i)^", expression, "")
             .or_else(|_| compile_backtracking("(?i)^", expression));
-        Ok(Self::new(expression, engine)?)
+        Self::new(expression, engine)
     }
 
     /// Compiles an expression that may match any part of the text.
-    pub fn anywhere(expression: &str) -> Result<Self, String> {
-        Ok(Self::new(expression, compile_linear("", expression, ""))?)
+    pub fn anywhere(expression: &str) -> ConfigResult<Self> {
+        Self::new(expression, compile_linear("", expression, ""))
     }
 
     /// Creates a pattern that matches every text that starts with `text`. The prefix may end inside

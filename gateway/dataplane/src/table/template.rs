@@ -80,8 +80,8 @@ pub enum Variable {
 
 impl Template {
     /// Parses a template. An unknown variable is an error.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        Ok(Self::parse_with_variables(text, &|_| false)?)
+    pub fn parse(text: &str) -> ConfigResult<Self> {
+        Self::parse_with_variables(text, &|_| false)
     }
 
     /// Like [`Self::parse`], but also accepts a variable name if `is_known` returns `true` for it.

@@ -29,7 +29,8 @@ pub(crate) async fn resolve_and_check_backend_address(
     let mut addresses = look_up_allowed_addresses(address).await?;
     let Some(fence) = fence else { return Ok(addresses) };
     let mut refusal = String::new();
-    addresses.retain(|address| fence.check(*address).map_err(|reason| refusal = reason).is_ok());
+    addresses
+        .retain(|address| fence.check(*address).map_err(|error| refusal = error.message).is_ok());
     if addresses.is_empty() {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, refusal));
     }

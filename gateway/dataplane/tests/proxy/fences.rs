@@ -18,7 +18,8 @@ async fn a_pooled_connection_does_not_bypass_the_backend_address_check() {
         Gateway::with_options(Options { workers: 1, ..test_options() }, http_protocol([]));
     for (rights, status) in [("granted", 200), ("none", 502), ("granted", 200)] {
         let (named, _) = Upstream::from_url(&url, None).unwrap();
-        let check = move |_| if rights == "granted" { Ok(()) } else { Err("no grant".to_owned()) };
+        let check =
+            move |_| if rights == "granted" { Ok(()) } else { Err(ConfigError::from("no grant")) };
         named.endpoints.restrict(Fence::new(rights, check));
         gateway.replace_table(http_protocol([Route {
             backends: vec![backend(named)],

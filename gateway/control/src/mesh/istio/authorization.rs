@@ -149,7 +149,7 @@ impl RuleTranslator<'_> {
             }
         }
         let rule = Rule::field(attribute, &values, &not_values);
-        Some(rule.unwrap_or_else(|error| self.rule_for_invalid_field(path, &error)))
+        Some(rule.unwrap_or_else(|error| self.rule_for_invalid_field(path, &error.message)))
     }
 
     fn rule_for_unknown_fields(&mut self, path: &str) -> Option<Rule> {

@@ -86,7 +86,7 @@ fn to_value_match(text: &Value) -> ConfigResult<ValueMatch> {
 }
 
 fn compile_string_match(text: &Value) -> ConfigResult<Pattern> {
-    Ok(Pattern::whole(&string_match_to_regex(text))?)
+    Pattern::whole(&string_match_to_regex(text))
 }
 
 /// Converts Istio's `StringMatch` into a regular expression. An empty match and the expression `*`

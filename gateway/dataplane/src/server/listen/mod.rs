@@ -28,7 +28,7 @@ pub(super) use connection::{ActiveRequest, Connection};
 use futures::FutureExt;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use hop::fuzzing as hop_fuzzing;
-pub use hop::{Hop, Side};
+pub use hop::{Hop, NotServed, Side};
 pub(super) use hop::{InFlightTraffic, MeshProxyListener};
 pub(super) use role::ConnectionConfig;
 use role::SocketRole;

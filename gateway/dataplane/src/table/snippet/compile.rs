@@ -50,7 +50,7 @@ impl Compiler {
         let directives = Directive::parse(text);
         let mut snippet = self.compile(directives.as_deref().unwrap_or_default(), context);
         if let Err(error) = directives {
-            self.make_snippet_reject_requests(&mut snippet, error);
+            self.make_snippet_reject_requests(&mut snippet, error.message);
         }
         Snippet { id: Some(truncated_sha256(text.as_bytes())), ..snippet }
     }
@@ -300,8 +300,8 @@ impl Compiler {
     /// Parses a template. Besides the usual variables, the template may use two more kinds:
     /// variables that the Ingress's nginx snippets set, and nginx's built-in variables about the
     /// request. These additional variables have values only if the template's route has a snippet.
-    pub fn template(&self, text: &str) -> Result<Template, String> {
-        Ok(Template::parse_with_variables(text, &|name| self.is_known_during_routing(name))?)
+    pub fn template(&self, text: &str) -> ConfigResult<Template> {
+        Template::parse_with_variables(text, &|name| self.is_known_during_routing(name))
     }
 
     /// Parses an argument of an nginx directive that runs while the request is routed, such as
@@ -316,10 +316,10 @@ impl Compiler {
     }
 
     /// Parses the value of a header. Line breaks in the value are replaced by spaces.
-    pub fn value(&self, text: &str) -> Result<Text, String> {
+    pub fn value(&self, text: &str) -> ConfigResult<Text> {
         let is_known =
             |name: &str| self.is_known_during_routing(name) || is_set_after_routing(name);
-        Ok(Text::parse_with_variables(&text.replace(['\r', '\n'], " "), &is_known)?)
+        Text::parse_with_variables(&text.replace(['\r', '\n'], " "), &is_known)
     }
 
     /// Parses the new value of a request header in an nginx directive. If the value is invalid,

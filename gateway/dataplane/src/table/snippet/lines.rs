@@ -134,7 +134,7 @@ impl NginxBlockSettings {
             }
             ["more_set_headers" | "more_clear_headers", _, ..] => {
                 self.response.extend(parse_header_edit_directive(words, &mut |value| {
-                    Ok(compiler.value(value)?)
+                    compiler.value(value)
                 })?);
             }
             ["add_header", name, value] | ["add_header", name, value, "always"] => {

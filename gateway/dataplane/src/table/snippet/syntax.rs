@@ -31,14 +31,14 @@ impl Directive {
     }
 
     /// Parses a list of directives. The semicolon after the last directive is optional.
-    pub fn parse(text: &str) -> Result<Vec<Self>, String> {
+    pub fn parse(text: &str) -> ConfigResult<Vec<Self>> {
         if text.len() > MAX_SNIPPET_BYTES {
-            return Err(format!(
+            return Err(invalid!(
                 "cannot parse the nginx configuration: the snippet is longer than \
                  {MAX_SNIPPET_BYTES} bytes"
             ));
         }
-        Ok(parse_block(&mut text.chars().peekable(), 0)?)
+        parse_block(&mut text.chars().peekable(), 0)
     }
 
     /// Returns the name and the arguments.

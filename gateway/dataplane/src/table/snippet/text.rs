@@ -30,10 +30,10 @@ pub(crate) struct CapturingRegex {
 
 impl Text {
     /// Parses a text that may use nginx's built-in variables.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        Ok(Self::parse_with_variables(text, &|name| {
+    pub fn parse(text: &str) -> ConfigResult<Self> {
+        Self::parse_with_variables(text, &|name| {
             is_set_during_routing(name) || is_set_after_routing(name)
-        })?)
+        })
     }
 
     pub(super) fn parse_with_variables(

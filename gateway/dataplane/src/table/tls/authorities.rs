@@ -14,6 +14,7 @@ use x509_parser::prelude::{X509Certificate, X509Version};
 
 use super::{CRYPTO_PROVIDER, parse_pem_certificates, parse_root_store};
 use crate::message::truncated_sha256;
+use crate::table::ConfigResult;
 
 /// The certificate authorities that may sign a client's certificate. The default value trusts no
 /// authority.
@@ -40,7 +41,7 @@ impl Authorities {
     /// Parses CA certificates and certificate revocation lists in PEM format. `crl_pem` may be
     /// empty. The signatures of the revocation lists are not checked, because the lists come from
     /// the same trusted source as the CA certificates.
-    pub fn new(ca_pem: &[u8], crl_pem: &[u8], max_intermediates: usize) -> Result<Self, String> {
+    pub fn new(ca_pem: &[u8], crl_pem: &[u8], max_intermediates: usize) -> ConfigResult<Self> {
         let lists = read_blocks(crl_pem);
         let begin_markers = String::from_utf8_lossy(crl_pem).matches("-----BEGIN").count();
         if !crl_pem.trim_ascii().is_empty() && lists.len() < begin_markers.max(1) {

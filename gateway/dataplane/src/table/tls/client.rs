@@ -86,9 +86,8 @@ impl ClientTls {
         let no_roots = skiff_http::Trust::bundle(Vec::new());
         let mut config = skiff_http::client_config(no_roots, resolver, &[]);
         config.dangerous().set_certificate_verifier(Arc::new(WithP521(trust)));
-        // Session resumption is turned off for three reasons. First, connections are pooled anyway.
-        // Second, a session cache for each route would cost memory. Third, a resumed session would
-        // keep using the certificates from before a renewal.
+        // Session resumption is turned off, because connections are pooled anyway, and a session
+        // cache for each route would cost memory.
         config.resumption = Resumption::disabled();
         Ok(Arc::new(Self { server_name, config, fingerprint }))
     }

@@ -23,6 +23,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::{AltName, Certificate, ClientTls, parse_root_store, subject_alt_names};
+use crate::table::{ConfigResult, invalid};
 
 /// The ALPN protocol name of a mesh connection that carries HTTP.
 pub const MESH_HTTP: &str = "skiff-mesh-http";
@@ -85,9 +86,9 @@ impl MeshIdentity {
     }
 
     /// Sets the certificate and the trusted CA certificates that future handshakes use.
-    pub fn install(&self, certificate: Certificate, roots_pem: &[u8]) -> Result<(), String> {
+    pub fn install(&self, certificate: Certificate, roots_pem: &[u8]) -> ConfigResult<()> {
         if spiffe_id_from_alt_names(&certificate.names) != Some(&self.id) {
-            return Err(format!("the certificate is not issued for {}", self.id));
+            return Err(invalid!("the certificate is not issued for {}", self.id));
         }
         *self.keys.0.write() = Some((certificate.key, parse_root_store(roots_pem)?));
         Ok(())
@@ -111,27 +112,25 @@ impl MeshIdentity {
 
     /// Creates identities for tests. A new certificate authority signs them, so they trust only
     /// each other.
-    pub fn with_own_authority<const N: usize>(ids: [&str; N]) -> Result<[Arc<Self>; N], String> {
+    pub fn with_own_authority<const N: usize>(
+        ids: [&str; N],
+    ) -> Result<[Arc<Self>; N], Box<dyn std::error::Error>> {
         let identities = ids.map(Self::new);
-        let issue = || -> Result<(), Box<dyn std::error::Error>> {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let authority = CertifiedIssuer::self_signed(
+            params,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+        )?;
+        for identity in &identities {
             let mut params = CertificateParams::default();
-            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            let authority = CertifiedIssuer::self_signed(
-                params,
-                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
-            )?;
-            for identity in &identities {
-                let mut params = CertificateParams::default();
-                let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
-                params.subject_alt_names = vec![SanType::URI((*identity.id).try_into()?)];
-                let chain = params.signed_by(&key, &authority)?.pem();
-                let key = key.serialize_pem();
-                let certificate = Certificate::from_pem(chain.as_bytes(), key.as_bytes())?;
-                identity.install(certificate, authority.pem().as_bytes())?;
-            }
-            Ok(())
-        };
-        issue().map_err(|err| err.to_string())?;
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+            params.subject_alt_names = vec![SanType::URI((*identity.id).try_into()?)];
+            let chain = params.signed_by(&key, &authority)?.pem();
+            let key = key.serialize_pem();
+            let certificate = Certificate::from_pem(chain.as_bytes(), key.as_bytes())?;
+            identity.install(certificate, authority.pem().as_bytes())?;
+        }
         Ok(identities)
     }
 }

@@ -44,7 +44,7 @@ pub struct Certificate {
 impl Certificate {
     /// Parses a certificate chain and a private key in PEM format, and checks that the key belongs
     /// to the certificate.
-    pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Self, String> {
+    pub fn from_pem(chain: &[u8], key: &[u8]) -> ConfigResult<Self> {
         let chain = parse_pem_certificates(chain)?;
         let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0])
             .map_err(|err| format!("invalid certificate: {err}"))?;
@@ -77,7 +77,7 @@ impl Certificate {
     }
 
     /// Generates a self-signed certificate, which is served for hosts that have no certificate.
-    pub fn self_signed() -> Result<Self, String> {
+    pub fn self_signed() -> ConfigResult<Self> {
         let describe = |error: rcgen::Error| format!("cannot generate a certificate: {error}");
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(describe)?;
         let certificate = rcgen::CertificateParams::new(["skiff-gateway.invalid".to_owned()])

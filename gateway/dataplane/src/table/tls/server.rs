@@ -41,7 +41,7 @@ impl ServerTls {
     pub fn new(
         certificates: Vec<(String, Certificate)>,
         validation: Option<ClientValidation>,
-    ) -> Result<Arc<Self>, String> {
+    ) -> ConfigResult<Arc<Self>> {
         let mut by_host = CertificatesByHost::default();
         for (host, certificate) in certificates {
             by_host.0.entry(host.trim_start_matches('*').to_owned()).or_default().push(certificate);

@@ -12,7 +12,6 @@ use crate::table::template::TemplateVariable;
 use crate::table::{ConfigResult, Template, Variable, invalid};
 
 const MAX_RESULT_BYTES: usize = 4 << 20;
-const TOO_LARGE_MESSAGE: &str = "the template's result is too large";
 /// The XML attribute that repeats an element for each item of a list.
 const EACH_ATTRIBUTE: &str = "skiff-each";
 const PLAIN_XML_CONTENT_TYPE: &str = "application/xml; charset=utf-8";
@@ -47,6 +46,15 @@ enum XmlTemplateChild {
     Element(XmlTemplateElement),
 }
 
+/// The reason why the variables of a body template cannot be filled in.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+enum RenderError {
+    #[error("the template's result is too large")]
+    TooLarge,
+    #[error("the body is not JSON")]
+    NotJson,
+}
+
 /// Provides the values of variables while a body template is rendered.
 struct RenderContext<'a> {
     /// The JSON values for looking up variables such as `${body.items}`. Each value is paired with
@@ -56,7 +64,7 @@ struct RenderContext<'a> {
     others: &'a dyn Fn(&TemplateVariable) -> Value,
     /// The number of bytes that the values of variables may still add to the rendered body. If
     /// rendering has failed, this is the reason instead.
-    budget: Cell<Result<usize, &'static str>>,
+    budget: Cell<Result<usize, RenderError>>,
     /// Whether a variable such as `${body.name}` makes rendering fail. This is `true` if an XML or
     /// text template is applied to a plain-text body, because such a body has no fields.
     is_strict: bool,
@@ -135,7 +143,8 @@ impl BodyTemplate {
                 text
             }
         };
-        Ok(values.budget.get().map(|_| text)?)
+        values.budget.get().map_err(|error| error.to_string())?;
+        Ok(text)
     }
 }
 
@@ -148,7 +157,7 @@ impl<'a> RenderContext<'a> {
             other => (self.others)(other),
         };
         let spend =
-            |left: usize| left.checked_sub(value.to_string().len()).ok_or(TOO_LARGE_MESSAGE);
+            |left: usize| left.checked_sub(value.to_string().len()).ok_or(RenderError::TooLarge);
         self.budget.set(self.budget.get().and_then(spend));
         value
     }
@@ -161,7 +170,7 @@ impl<'a> RenderContext<'a> {
 
     fn body_field(&self, path: &str) -> &'a Value {
         if self.is_strict && !path.is_empty() {
-            self.budget.set(Err("the body is not JSON"));
+            self.budget.set(Err(RenderError::NotJson));
         }
         let value = self.scopes.iter().rev().find_map(|&(list, item)| {
             Some(match path.strip_prefix(list)? {
@@ -296,7 +305,11 @@ impl XmlTemplateElement {
             }
         }
         out.extend(["</", &self.name, ">"]);
-        if out.len() > MAX_RESULT_BYTES { Err(TOO_LARGE_MESSAGE.into()) } else { Ok(()) }
+        if out.len() > MAX_RESULT_BYTES {
+            Err(RenderError::TooLarge.to_string().into())
+        } else {
+            Ok(())
+        }
     }
 }
 

@@ -84,9 +84,7 @@ fn parse_policy(namespace: &str, spec: &Value, read: Read<'_>) -> ConfigResult<P
         request,
         fixed_response: optional_field(spec, "fixedResponse", FixedResponse::from_spec)?,
         compression: spec.get("compression").map(parse_compression),
-        consumer: optional_field(spec, "consumer", |name| {
-            Ok(Template::parse(str_or_empty(name))?)
-        })?,
+        consumer: optional_field(spec, "consumer", |name| Template::parse(str_or_empty(name)))?,
         jwt: optional_field(spec, "jwt", |spec| parse_jwt(namespace, spec, read))?,
         access: Access {
             external: optional_field(spec, "externalAuth", |spec| parse_external_auth(spec, read))?,

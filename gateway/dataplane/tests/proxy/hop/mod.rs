@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use skiff_gateway_dataplane::server::{Hop, Peer, Serving, Side};
+use skiff_gateway_dataplane::server::{Hop, NotServed, Peer, Serving, Side};
 use skiff_gateway_dataplane::telemetry::observer::{self, Flow, Observer};
 use tokio::sync::watch;
 
@@ -43,9 +43,9 @@ impl Observer for FakePod {
 }
 
 impl Hop for FakePod {
-    fn destination(&self, _: &Peer) -> Result<Arc<Destination>, String> {
+    fn destination(&self, _: &Peer) -> Result<Arc<Destination>, NotServed> {
         if *self.is_deleted.lock() {
-            Err("gone".into())
+            Err(NotServed::PodEnded)
         } else {
             Ok(self.destination.lock().clone())
         }

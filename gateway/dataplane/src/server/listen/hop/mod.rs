@@ -69,6 +69,23 @@ pub enum Side {
     },
 }
 
+/// The reason why the mesh proxy does not serve a connection.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum NotServed {
+    /// The proxy has no routing table yet.
+    #[error("the mesh proxy has not loaded the routes and policies yet")]
+    PoliciesNotLoaded,
+    /// The local pod has terminated.
+    #[error("the pod has ended")]
+    PodEnded,
+    /// The proxy cannot tell which address the client has dialled.
+    #[error("the connection's original destination is unknown")]
+    UnknownDestination,
+    /// An inbound connection is not addressed to the local pod.
+    #[error("the connection's original destination is not an address of this pod")]
+    ForeignDestination,
+}
+
 /// Provides the routes, access rules and TLS settings for the connections that are redirected to
 /// the mesh proxy.
 pub trait Hop: Send + Sync {
@@ -81,7 +98,7 @@ pub trait Hop: Send + Sync {
     /// Returns the routes and access rules for a connection, or the reason why the connection is
     /// rejected. If the connection is already open, an error means that the local pod has
     /// terminated. The local pod is the pod whose traffic the proxy handles.
-    fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String>;
+    fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, NotServed>;
 
     /// Returns whether the client of an outbound connection connected directly to one server,
     /// instead of to a Service.
@@ -138,8 +155,7 @@ pub(super) async fn serve_redirected_connection(
     let session =
         MeshClientSession::new(listener, &connection, reset.clone()).inspect_err(|reason| {
             tracing::debug!(
-                client = %connection.peer.address,
-                reason,
+                client = %connection.peer.address, reason = reason.to_string(),
                 "refused a redirected connection"
             );
             reset.reset_on_drop();

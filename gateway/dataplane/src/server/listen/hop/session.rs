@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use super::{Hop, MeshProxyListener, Side, stream};
+use super::{Hop, MeshProxyListener, NotServed, Side, stream};
 use crate::request::Peer;
 use crate::server::admitted::AdmittedRequest;
 use crate::server::listen::Connection;
@@ -83,7 +83,7 @@ impl MeshClientSession {
         MeshProxyListener { side, hop, mut changes }: MeshProxyListener,
         connection: &Connection,
         reset: TcpResetFlag,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, NotServed> {
         changes.mark_unchanged();
         let peer = &connection.peer;
         let closing = connection.stop.clone();

@@ -41,8 +41,10 @@ pub(super) async fn connect_upstream(
         check_raw_tcp_allowed(connection, session)?;
         let backend = balance::pick_backend_by_weight(backends)
             .ok_or_else(|| io::Error::other("the route has no backend"))?;
-        let upstream =
-            backend.upstream.as_ref().map_err(|reason| io::Error::other(reason.as_str()))?;
+        let upstream = backend
+            .upstream
+            .as_ref()
+            .map_err(|reason| io::Error::other(reason.message.as_str()))?;
         let client = connection.client();
         let policies = [&destination.route.policies[..], &destination.policies[..]].concat();
         upstream::stream::connect_to_upstream(

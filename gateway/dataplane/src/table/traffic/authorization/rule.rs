@@ -83,7 +83,7 @@ impl Rule {
         attribute: Attribute,
         values: &[String],
         not_values: &[String],
-    ) -> Result<Self, String> {
+    ) -> ConfigResult<Self> {
         let mut parts = Vec::new();
         if !values.is_empty() {
             parts.push(Self::one_of(attribute.clone(), values)?);
