@@ -19,10 +19,9 @@ use foldhash::fast::RandomState;
 use skiff_api::gateway::{NAME, SLICE_MANAGED_BY};
 use skiff_api::meta;
 
-use crate::json::Json as _;
 use crate::kind::ObjectKey;
 use crate::objects::WatchedObjects;
-use crate::translation::{FrontendPortGroup, UNAVAILABLE, key_of_exposing_service};
+use crate::translation::{FrontendPortGroup, key_of_exposing_service};
 
 /// An EndpointSlice annotation that lists the ports and host names assigned to a Gateway or to the
 /// Ingresses, such as `tcp-80 @shop.test`. Only the gateway's leader pod fills it in.
@@ -48,24 +47,15 @@ struct ElectionResult {
 
 #[derive(Default)]
 pub(crate) struct PortAndHostAssignments {
-    records: HashMap<ObjectKey, RecordedPortsAndHosts>,
+    /// The ports and host names that are assigned to each Gateway and to the Ingresses, as read
+    /// from their EndpointSlices.
+    records: HashMap<ObjectKey, BTreeSet<String>>,
     last: ElectionResult,
     next: ElectionResult,
     hasher: RandomState,
     /// The key of the only user of ports 80 and 443 in the last assignment, if there was just one.
     /// That user is a Gateway or the Ingresses. All host names then belonged to it.
     only_frontend: Option<ObjectKey>,
-}
-
-/// The ports and host names that are assigned to one Gateway or to the Ingresses, as read from
-/// their EndpointSlices.
-#[derive(Default, PartialEq)]
-struct RecordedPortsAndHosts {
-    held: BTreeSet<String>,
-    /// The ports that gateway pods of an older Skiff version have opened for this Gateway or for
-    /// the Ingresses. Such pods do not share ports, and do not list their assignments in an
-    /// annotation.
-    legacy_ports: BTreeSet<String>,
 }
 
 impl PortAndHostAssignments {
@@ -83,7 +73,7 @@ impl PortAndHostAssignments {
         for &key in frontends {
             let service = key_of_exposing_service(key);
             if changed.contains(&service) || !self.records.contains_key(key) {
-                let record = RecordedPortsAndHosts::from_endpoint_slices(objects, &service);
+                let record = read_record(objects, &service);
                 if self.records.get(key).is_some_and(|old| *old != record) {
                     changed_frontends.push(key.clone());
                 }
@@ -113,23 +103,14 @@ impl PortAndHostAssignments {
     /// first:
     /// 1. The annotation on the EndpointSlices of the leader pod.
     /// 2. The last assignment that this pod computed.
-    /// 3. The ports on which pods of an older Skiff version listen.
-    pub(super) fn rank_for_port_or_host(&self, frontend: &ObjectKey, item: &str) -> [bool; 3] {
+    pub(super) fn rank_for_port_or_host(&self, frontend: &ObjectKey, item: &str) -> [bool; 2] {
         let record = self.records.get(frontend);
         let is_host = item.starts_with('@');
         let was_granted = self.last.granted.contains(&self.hasher.hash_one((frontend, item)));
-        let has_legacy_port =
-            |port: &str| record.is_some_and(|record| record.legacy_ports.contains(port));
-        let holds = [
-            record.is_some_and(|record| record.held.contains(item)),
-            was_granted || (is_host && self.only_frontend.as_ref() == Some(frontend)),
-            if is_host {
-                has_legacy_port("tcp-80") || has_legacy_port("tcp-443")
-            } else {
-                has_legacy_port(item)
-            },
-        ];
-        holds.map(|holds| !holds)
+        let is_recorded = record.is_some_and(|record| record.contains(item));
+        let is_remembered =
+            was_granted || (is_host && self.only_frontend.as_ref() == Some(frontend));
+        [!is_recorded, !is_remembered]
     }
 
     pub(super) fn already_has_port_or_host(&self, frontend: &ObjectKey, item: &str) -> bool {
@@ -153,7 +134,7 @@ impl PortAndHostAssignments {
     /// Returns a sort key for a namespace whose Ingresses request `host`. The namespace with the
     /// lowest key becomes the host's owner.
     pub(crate) fn rank_namespace(&self, host: &str, namespace: &str) -> impl Ord + use<> {
-        let [by_record, ..] = self.rank_for_port_or_host(
+        let [by_record, _] = self.rank_for_port_or_host(
             &FrontendPortGroup::ingress_key(),
             &format!("+{namespace}/{host}"),
         );
@@ -202,24 +183,11 @@ impl PortAndHostAssignments {
     }
 }
 
-impl RecordedPortsAndHosts {
-    fn from_endpoint_slices(objects: &WatchedObjects, service: &ObjectKey) -> Self {
-        let mut record = Self::default();
-        let slices = objects.endpoint_slices_of(service);
-        for slice in
-            slices.iter().filter(|slice| meta::label(slice, SLICE_MANAGED_BY) == Some(NAME))
-        {
-            if let Some(held) = meta::annotation(slice, HOLDS) {
-                record.held.extend(held.split_whitespace().map(str::to_owned));
-                continue;
-            }
-            let names = slice["ports"].list().iter().map(|port| port["name"].text().to_owned());
-            record.legacy_ports.extend(
-                names.filter(|name| {
-                    meta::annotation(slice, &format!("{UNAVAILABLE}{name}")).is_none()
-                }),
-            );
-        }
-        record
-    }
+/// Returns the ports and host names that the gateway's EndpointSlices of `service` list.
+fn read_record(objects: &WatchedObjects, service: &ObjectKey) -> BTreeSet<String> {
+    let slices = objects.endpoint_slices_of(service);
+    let own_slices =
+        slices.iter().filter(|slice| meta::label(slice, SLICE_MANAGED_BY) == Some(NAME));
+    let lists = own_slices.filter_map(|slice| meta::annotation(slice, HOLDS));
+    lists.flat_map(str::split_whitespace).map(str::to_owned).collect()
 }

@@ -195,18 +195,6 @@ fn an_old_ingress_cannot_take_a_host_by_an_edit() {
 }
 
 #[test]
-fn the_holder_of_an_unshared_port_keeps_its_hosts_in_an_upgrade() {
-    let cluster = &mut cluster_with_listeners(HTTP_LISTENER);
-    create_http_route(cluster, "a/r", 1, "a.test", WEB_BACKEND);
-    create_ingress(cluster, "b/i", 2, "a.test");
-    let labels = "kubernetes.io/service-name: skiff-ingress, endpointslice.kubernetes.io/managed-by: skiff-gateway";
-    let slice = format!("{{metadata: {{labels: {{{labels}}}}}, ports: [{{name: tcp-80}}]}}");
-    cluster.put(Kind::EndpointSlice, "kube-system/s", &slice);
-    restart_gateway(cluster);
-    assert_eq!(reached_route(cluster, "http://a.test/"), "b/i");
-}
-
-#[test]
 fn tcp_and_udp_listeners_obey_address_lists() {
     for (protocol, kind) in [("TCP", Kind::TcpRoute), ("UDP", Kind::UdpRoute)] {
         let cluster =
