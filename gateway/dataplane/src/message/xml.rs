@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
+use encoding_rs::{UTF_8, WINDOWS_1252};
 use roxmltree::{Document, Node};
 use serde_json::{Map, Value, json};
 
@@ -18,9 +19,6 @@ use super::MalformedMessage;
 ///
 /// The last two are limited because the parser needs quadratic time for them.
 const LIMIT: usize = 100;
-/// The characters that Windows-1252 assigns to the bytes 0x80 to 0x9f. All other bytes mean the
-/// same as in Latin-1.
-const WINDOWS_1252: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
 const SCHEMA_INSTANCE: &str = "http://www.w3.org/2001/XMLSchema-instance";
 
 /// Lists the XML elements and attributes that become JSON lists, numbers or booleans instead of
@@ -190,28 +188,19 @@ fn count_attributes(tag: &str) -> usize {
     count
 }
 
-/// Decodes a document to text. The encoding comes from a UTF-16 byte order mark, from
-/// `content_type`, or from the XML declaration. The default is UTF-8.
+/// Decodes a document to text, or returns `None` if it is not valid in its encoding. The encoding
+/// comes from a byte order mark, from `content_type`, or from the XML declaration. The default is
+/// UTF-8. As in browsers, Latin-1 is read as Windows-1252, which has all its printable characters.
 fn decode_charset<'a>(bytes: &'a [u8], content_type: &str) -> Option<Cow<'a, str>> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units = Vec::from_iter(rest.as_chunks::<2>().0.iter().copied().map(unit));
-        String::from_utf16(&units).ok().map(Cow::Owned)
-    };
     let mut label = content_type.to_ascii_lowercase();
     if !label.contains("charset") {
         label = String::from_utf8_lossy(bytes.split(|&byte| byte == b'>').next()?).to_lowercase();
     }
     let has_charset = |name: &str| label.split(['=', '"', '\'', ';', ' ']).any(|word| word == name);
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ if has_charset("windows-1252") => {
-            let special = |byte: u8| WINDOWS_1252.chars().nth(usize::from(byte.checked_sub(0x80)?));
-            Some(bytes.iter().map(|&byte| special(byte).unwrap_or(char::from(byte))).collect())
-        }
-        _ if has_charset("iso-8859-1") => Some(bytes.iter().copied().map(char::from).collect()),
-        _ => str::from_utf8(bytes).ok().map(Cow::Borrowed),
-    }
+    let is_latin = has_charset("windows-1252") || has_charset("iso-8859-1");
+    let declared = if is_latin { WINDOWS_1252 } else { UTF_8 };
+    let (text, _, has_errors) = declared.decode(bytes);
+    (!has_errors).then_some(text)
 }
 
 #[cfg(test)]
@@ -223,18 +212,28 @@ mod tests {
         let [lists, numbers, booleans] = ["l", "n", "@b"].map(|name| vec![name.to_owned()]);
         let types = JsonTypeHints { lists, numbers, booleans };
         let nil = format!("<a xmlns:i='{SCHEMA_INSTANCE}' i:nil='true'/>");
-        let cases: [(&[u8], Value); 8] = [
+        let cases: [(&[u8], Value); 10] = [
             (b"\n<x:a xmlns:x='u'> 07 <![CDATA[<]]><!--c-->&amp;</x:a>", json!(" 07 <&")),
             (b"<a b='1' c='1'>t</a>", json!({"@b": true, "@c": "1", "#text": "t"})),
             (b"<a> <l>1</l> <e/> </a>", json!({"l": ["1"], "e": ""})),
             (b"<a><n>+07</n><n>.5</n><n/><n>INF</n></a>", json!({"n": [7, 0.5, null, "INF"]})),
             (b"<?xml version='1.0' encoding='ISO-8859-1'?><a>\xe9</a>", json!("é")),
             (b"\xff\xfe<\0a\0/\0>\0", json!("")),
+            (b"\xfe\xff\0<\0a\0/\0>", json!("")),
+            (b"\xef\xbb\xbf<a/>", json!("")),
             (b"<?xml version='1.0' encoding='Windows-1252'?><a>\x80\x9f\xe9</a>", json!("€Ÿé")),
             (nil.as_bytes(), json!(null)),
         ];
         for (xml, expected) in cases {
             assert_eq!(types.xml_to_json(xml, "text/xml"), Ok(json!({"a": expected})));
+        }
+    }
+
+    #[test]
+    fn bytes_that_are_not_text_are_refused() {
+        let cases: [&[u8]; 3] = [b"<a>\xe9</a>", b"\xff\xfe<\0a", b"\xff\xfe\0\xd8"];
+        for bytes in cases {
+            assert_eq!(decode_charset(bytes, "text/xml"), None, "{bytes:?}");
         }
     }
 
