@@ -152,13 +152,16 @@ pub(super) fn build_ports(
         let namespaces_by_host = find_namespaces_by_host(listener, routes, warnings);
         // A TCP or UDP port cannot tell which route a connection is meant for, so the oldest route
         // gets all connections.
-        let oldest_route =
-            || routes.iter().find_map(|route| route.rules.stream.clone()).unwrap_or_default();
+        let oldest_route = || {
+            let oldest = routes.iter().find_map(|route| route.rules.stream.as_deref());
+            let route = oldest.cloned().unwrap_or_default();
+            Arc::new(StreamRoute { policies: listener.policies.clone(), ..route })
+        };
         let protocol = protocols.entry((listener.port, family)).or_insert_with(|| match family {
             ProtocolFamily::Http => Protocol::Http(Vec::new()),
             ProtocolFamily::Tls => Protocol::Tls(Vec::new()),
-            ProtocolFamily::Tcp => Protocol::Tcp(oldest_route().guarded(&listener.policies)),
-            ProtocolFamily::Udp => Protocol::Udp(oldest_route().guarded(&listener.policies)),
+            ProtocolFamily::Tcp => Protocol::Tcp(oldest_route()),
+            ProtocolFamily::Udp => Protocol::Udp(oldest_route()),
         });
         let (Protocol::Http(listeners) | Protocol::Tls(listeners)) = protocol else { continue };
         let name = format!("{}, listener {}", listener.owner, listener.name);

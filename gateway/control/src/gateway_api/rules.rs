@@ -55,8 +55,11 @@ pub(crate) fn plan_rules(
             builder.record_invalid_rule(&problem.message);
             backends.clear();
         }
-        builder.rules.stream =
-            Some(Arc::new(StreamRoute { source: scope.key.to_route_source(), backends }));
+        builder.rules.stream = Some(Arc::new(StreamRoute {
+            source: scope.key.to_route_source(),
+            backends,
+            policies: Vec::new(),
+        }));
     }
     builder.rules
 }

@@ -136,9 +136,8 @@ fn first_route(cluster: &Cluster) -> Arc<Route> {
 /// Returns whether the address lists of the Ingress admit `client`. The proxy offers this check by
 /// itself only for TCP routes, so the function gives the Ingress's policies to such a route.
 fn admits(cluster: &Cluster, client: IpAddr) -> bool {
-    let route = first_route(cluster);
-    let stream = StreamRoute { backends: route.backends.clone(), ..StreamRoute::default() };
-    Arc::new(stream).guarded(&route.policies).admits(client)
+    let policies = first_route(cluster).policies.clone();
+    StreamRoute { policies, ..StreamRoute::default() }.admits(client)
 }
 
 #[test]

@@ -149,7 +149,11 @@ pub(super) fn passthrough_listener(
             for upstream in backends.iter_mut().flat_map(|backend| &mut backend.upstream) {
                 upstream.tls = None;
             }
-            let route = Arc::new(StreamRoute { source: member.key.to_route_source(), backends });
+            let route = Arc::new(StreamRoute {
+                source: member.key.to_route_source(),
+                backends,
+                policies: Vec::new(),
+            });
             listener.get_or_insert(Listener {
                 name: member.key.to_string(),
                 hostname: host.to_owned(),

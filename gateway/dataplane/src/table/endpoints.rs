@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::load::PoolLimitersByClient;
 use super::per_client::PerClient;
-use super::{Address, Endpoint, Fence, Policy};
+use super::{Address, Endpoint, Fence};
 
 /// The endpoints of one Service port. All routes to that port share this list.
 #[derive(Default)]
@@ -21,9 +21,6 @@ pub struct Endpoints {
     members: watch::Sender<Arc<EndpointSnapshot>>,
     round_robin_counter: AtomicUsize,
     address_check: OnceLock<Fence>,
-    /// The policies of a TCP or UDP route. `StreamRoute::guarded` adds an extra backend to such a
-    /// route, whose only purpose is to store the policies in this field.
-    pub(super) stream_policies: Vec<Arc<Policy>>,
     pub(crate) retry_debts: PerClient<RetryBudgetUsage>,
     /// For each client, the hash that identifies its last used endpoint. Only the load-balancing
     /// method `Balance::Client` needs this.
@@ -177,10 +174,6 @@ impl Endpoints {
 
     pub(crate) fn snapshot(&self) -> Arc<EndpointSnapshot> {
         self.members.borrow().clone()
-    }
-
-    pub(super) fn with_stream_policies(policies: &[Arc<Policy>]) -> Arc<Self> {
-        Arc::new(Self { stream_policies: policies.to_vec(), ..Self::default() })
     }
 
     async fn wait_for(&self, condition: impl Fn(&EndpointSnapshot) -> bool) {

@@ -47,7 +47,6 @@ pub struct Routes {
     /// limits. It is created on first use.
     rejecting_route: OnceLock<Arc<Route>>,
     hasher: RandomState,
-    pub(super) frontend_index: Option<Box<super::shared::FrontendIndex>>,
 }
 
 /// The result of a route lookup: the route for a request, and the match that selected the route.
@@ -402,9 +401,8 @@ impl Condition {
         };
         match expected {
             ValueMatch::Exact(text) => value.is_some_and(|value| value == *text),
-            ValueMatch::Regex(pattern) => {
-                value.is_some_and(|value| pattern.is_match(&value)) != pattern.is_negated
-            }
+            ValueMatch::Regex(pattern) => value.is_some_and(|value| pattern.is_match(&value)),
+            ValueMatch::NotRegex(pattern) => value.is_none_or(|value| !pattern.is_match(&value)),
         }
     }
 }

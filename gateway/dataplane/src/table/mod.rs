@@ -42,7 +42,7 @@ pub use index::{Found, Routes, host_patterns};
 pub use pattern::Pattern;
 pub use policy::*;
 pub use route::*;
-pub use shared::Share;
+pub use shared::{FrontendIndex, Share};
 pub use stream::StreamRoute;
 pub use template::{Template, Variable};
 pub use tls::*;
@@ -80,6 +80,9 @@ pub struct Port {
     pub protocol: Protocol,
     /// The clients that may connect to this port.
     pub clients: AllowedClients,
+    /// If several Gateways, or Gateways and Ingresses, share the port, this index selects who
+    /// serves each host. See [`Port::shared`].
+    pub frontends: Option<Arc<FrontendIndex>>,
 }
 
 /// The protocol of a port.
@@ -140,7 +143,7 @@ impl Table {
 impl Port {
     /// Creates a port to which all clients may connect.
     pub fn new(number: u16, protocol: Protocol) -> Self {
-        Self { number, protocol, clients: AllowedClients::default() }
+        Self { number, protocol, clients: AllowedClients::default(), frontends: None }
     }
 
     /// Returns the listeners of an HTTP or TLS port.

@@ -33,10 +33,6 @@ pub struct Pattern {
     /// The length of the expression as the user wrote it. If several paths match a request, the
     /// longest one takes precedence.
     pub length: usize,
-    /// Whether the result of matching is inverted. If this is `true`, a condition on a header,
-    /// query parameter or cookie requires that the value does *not* match. `ValueMatch::unless`
-    /// sets this field.
-    pub(super) is_negated: bool,
 }
 
 /// The error for a match that exceeded the backtracking limits, so that its result is unknown. An
@@ -81,7 +77,6 @@ impl Pattern {
             regex,
             required_prefix: text.into(),
             length: text.trim_end_matches('/').len().max(1),
-            is_negated: false,
         }
     }
 
@@ -93,7 +88,7 @@ impl Pattern {
     pub fn literal_prefix(expression: &str) -> Self {
         let prefix = common_literal_prefix(expression);
         let regex = RegexEngine::Prefix { text: prefix.clone(), ignores_case: true };
-        Self { regex, required_prefix: prefix, length: expression.len(), is_negated: false }
+        Self { regex, required_prefix: prefix, length: expression.len() }
     }
 
     /// Compiles a regular expression from nginx configuration in an Ingress annotation. The
@@ -226,7 +221,6 @@ impl Pattern {
             regex,
             required_prefix: common_literal_prefix(expression),
             length: expression.len(),
-            is_negated: false,
         })
     }
 }

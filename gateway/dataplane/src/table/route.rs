@@ -102,13 +102,8 @@ pub enum ValueMatch {
     Exact(String),
     /// The value matches the expression.
     Regex(Pattern),
-}
-
-impl ValueMatch {
-    /// Creates a condition that is met if the value is absent, or if it does not match `pattern`.
-    pub fn unless(pattern: Pattern) -> Self {
-        Self::Regex(Pattern { is_negated: true, ..pattern })
-    }
+    /// The value is absent, or does not match the expression.
+    NotRegex(Pattern),
 }
 
 impl Route {

@@ -4,17 +4,13 @@
 //! The request's host first selects a frontend, and then one of that frontend's listeners. So each
 //! frontend keeps its own certificates and policies, and a request never falls through from one
 //! frontend to another.
-//!
-//! A shared port needs an index from hosts to frontends. [`Port`] cannot get a new field for this
-//! index, because that would break other crates that build a `Port` with a struct literal. So a
-//! shared port has an extra first listener. That listener has no routes, and only stores the index.
 
 use std::collections::HashMap;
 use std::ops::Range;
 use std::ptr;
 use std::sync::Arc;
 
-use super::{Listener, Port, Protocol, Routes, Serves, host_patterns, most_specific_for_host};
+use super::{Listener, Port, Protocol, host_patterns, most_specific_for_host};
 
 /// Several Gateways, or Gateways and Ingresses, may listen on the same port. This struct selects
 /// who receives the requests for one host pattern. Each field is an index into the list of ports
@@ -33,7 +29,7 @@ pub struct Share {
 /// An index for a shared port. Several Gateways, or Gateways and Ingresses, may share a port. The
 /// index maps each host pattern to the listeners that serve it, which belong to one Gateway or to
 /// the Ingresses.
-pub(super) struct FrontendIndex {
+pub struct FrontendIndex {
     hosts: HashMap<Box<str>, Share, foldhash::fast::RandomState>,
     /// The listeners of all Gateways and Ingresses that share the port are stored in one list. Each
     /// range here selects the listeners of one Gateway, or those of all Ingresses.
@@ -47,28 +43,20 @@ impl Port {
     /// `hosts` says which of the merged ports serves each host pattern. The patterns must have the
     /// form that [`host_patterns`] returns.
     pub fn shared(&self, parts: &[&Self], hosts: &[(&str, Share)]) -> Self {
-        let mut end = 1;
+        let mut end = 0;
         let ranges = parts.iter().map(|part| {
             let start = end;
             end += part.listeners().len();
             start..end
         });
         let hosts = hosts.iter().map(|&(pattern, share)| (pattern.into(), share)).collect();
-        let mut routes = Routes::default();
-        routes.frontend_index = Some(Box::new(FrontendIndex { hosts, parts: ranges.collect() }));
-        let mut listeners = vec![Listener {
-            name: String::new(),
-            hostname: String::new(),
-            tls: None,
-            serves: Serves::Http(Arc::new(routes)),
-            policies: Vec::new(),
-        }];
-        listeners.extend(parts.iter().flat_map(|part| part.listeners()).cloned());
+        let index = FrontendIndex { hosts, parts: ranges.collect() };
+        let listeners = parts.iter().flat_map(|part| part.listeners()).cloned().collect();
         let protocol = match self.protocol {
             Protocol::Tls(_) => Protocol::Tls(listeners),
             _ => Protocol::Http(listeners),
         };
-        Self::new(self.number, protocol)
+        Self { frontends: Some(Arc::new(index)), ..Self::new(self.number, protocol) }
     }
 
     /// Returns whether `listener` is the best match for `server_name`, the name that the client
@@ -79,7 +67,7 @@ impl Port {
     /// same server name for all hosts, or no name at all.
     pub(crate) fn is_selected_by_sni(&self, server_name: &str, listener: &Listener) -> bool {
         let all_listeners = self.listeners();
-        let ranges = self.shared_port_host_index().into_iter().flat_map(|index| &index.parts);
+        let ranges = self.frontends.iter().flat_map(|index| &index.parts);
         let mut frontends = ranges.map(|range| &all_listeners[range.clone()]);
         let same_frontend =
             frontends.find(|frontend| frontend.as_ptr_range().contains(&ptr::from_ref(listener)));
@@ -89,17 +77,12 @@ impl Port {
         selected.is_some_and(|selected| ptr::eq(selected, listener))
     }
 
-    fn shared_port_host_index(&self) -> Option<&FrontendIndex> {
-        let Serves::Http(first) = &self.listeners().first()?.serves else { return None };
-        first.frontend_index.as_deref()
-    }
-
     /// Returns the listeners that may serve `host`. Usually these are all listeners of the port. On
     /// a shared port, one Gateway or the Ingresses serve `host`, and only their listeners are
     /// returned. The result is `None` if nobody on a shared port serves `host`.
     pub(super) fn listeners_for_host(&self, host: &str) -> Option<&[Listener]> {
         let all_listeners = self.listeners();
-        let Some(index) = self.shared_port_host_index() else { return Some(all_listeners) };
+        let Some(index) = &self.frontends else { return Some(all_listeners) };
         let (pattern, share) =
             host_patterns(host).find_map(|pattern| Some((pattern, index.hosts.get(pattern)?)))?;
         let is_deep = host[..host.len() - pattern.len()].contains('.');
@@ -111,6 +94,7 @@ impl Port {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::table::Serves;
 
     #[test]
     fn a_server_name_chooses_within_the_frontend_of_the_host() {

@@ -1,14 +1,9 @@
 //! Routes for TCP, UDP and TLS traffic, and the client address checks of TCP and UDP listeners.
-//!
-//! [`StreamRoute`] has no field for the policies with these checks. A new field would break other
-//! crates that build the route with a struct literal. So the route gets an extra backend, which
-//! only stores the policies. That backend has weight 0 and no endpoints, so it never receives
-//! traffic.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::{Backend, Endpoints, Policy, Source, Upstream};
+use super::{Backend, Policy, Source};
 
 /// A TCP, UDP or TLS route.
 #[derive(Clone, Default)]
@@ -17,6 +12,9 @@ pub struct StreamRoute {
     pub source: Source,
     /// The backends. Each connection is forwarded to one of them.
     pub backends: Vec<Backend>,
+    /// The policies of the route's TCP or UDP listener. Only their `allow` and `deny` lists apply,
+    /// and an invalid policy rejects every client. A TLS listener has its own list of policies.
+    pub policies: Vec<Arc<Policy>>,
 }
 
 impl StreamRoute {
@@ -26,23 +24,11 @@ impl StreamRoute {
         self.source.kind.is_empty() && self.backends.is_empty()
     }
 
-    /// Returns this route with `policies` attached, so that a TCP or UDP port enforces their
-    /// `allow` and `deny` lists. An invalid policy rejects every client.
-    pub fn guarded(mut self: Arc<Self>, policies: &[Arc<Policy>]) -> Arc<Self> {
-        if !policies.is_empty() && !self.backends.is_empty() {
-            let endpoints = Endpoints::with_stream_policies(policies);
-            let upstream = Ok(Upstream { endpoints, ..Upstream::default() });
-            let placeholder = Backend { weight: 0, upstream, filters: Vec::new() };
-            Arc::make_mut(&mut self).backends.push(placeholder);
-        }
-        self
-    }
-
     /// Returns whether a client with this IP address may use the route. The address must pass the
-    /// `allow` and `deny` lists of all policies that were attached with [`Self::guarded`].
+    /// `allow` and `deny` lists of all its policies.
     pub fn admits(&self, client: IpAddr) -> bool {
-        let upstreams = self.backends.iter().flat_map(|backend| &backend.upstream);
-        let mut policies = upstreams.flat_map(|upstream| &upstream.endpoints.stream_policies);
-        policies.all(|policy| policy.check_client_address(client.to_canonical()).is_ok())
+        self.policies
+            .iter()
+            .all(|policy| policy.check_client_address(client.to_canonical()).is_ok())
     }
 }

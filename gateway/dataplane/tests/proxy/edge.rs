@@ -218,7 +218,8 @@ async fn a_tunnel_counts_bytes_and_ends_when_its_table_refuses_it() {
     let tcp = || Protocol::Tcp(stream_route(server[0]));
     let listed = |spec| {
         let policies = with_policy(route("/", &[]), spec, &[]).policies;
-        Protocol::Tcp(stream_route(server[0]).guarded(&policies))
+        let route = Arc::unwrap_or_clone(stream_route(server[0]));
+        Protocol::Tcp(Arc::new(StreamRoute { policies, ..route }))
     };
     let request =
         "GET / HTTP/1.1\r\nHost: a\r\nUpgrade: a\r\nX-API-Key: old\r\nX-Scheme: a\r\n\r\n";

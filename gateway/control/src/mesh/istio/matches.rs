@@ -69,7 +69,7 @@ fn header_and_query_conditions(spec: &Value) -> ConfigResult<Vec<Condition>> {
     for (name, text) in spec["withoutHeaders"].entries() {
         all.push(Condition::Header(
             parse_header_name(name)?,
-            ValueMatch::unless(compile_string_match(text)?),
+            ValueMatch::NotRegex(compile_string_match(text)?),
         ));
     }
     for (name, text) in spec["queryParams"].entries() {

@@ -165,7 +165,8 @@ impl VirtualServiceTranslator<'_> {
                         attachment.http.push(Arc::new(route));
                     } else {
                         let Route { source, backends, policies, .. } = route;
-                        attachment.stream = Some(Arc::new(StreamRoute { source, backends }));
+                        attachment.stream =
+                            Some(Arc::new(StreamRoute { source, backends, policies: Vec::new() }));
                         attachment.policies = policies;
                     }
                     attachments.push(Arc::new(attachment));
