@@ -119,9 +119,7 @@ impl EnforcedAccessRules {
     /// enforce.
     pub(crate) fn with_rules_of(mut self, policies: &[Arc<Policy>]) -> Self {
         for policy in policies {
-            let traffic = policy.traffic.as_deref();
-            let certificate =
-                traffic.and_then(|traffic| traffic.access.client_certificate.as_ref());
+            let certificate = policy.access.client_certificate.as_ref();
             // A client can put any subject into a self-signed certificate. So a check of the
             // subject restricts nobody if unknown issuers are accepted.
             let admits_all = certificate.is_some_and(|check| {
@@ -129,8 +127,7 @@ impl EnforcedAccessRules {
             });
             self.allow_list |= !policy.allow.is_empty();
             self.deny_list |= !policy.deny.is_empty();
-            self.login |= policy.basic_auth.is_some()
-                || (traffic.is_some_and(|traffic| traffic.authenticates()) && !admits_all);
+            self.login |= policy.basic_auth.is_some() || (policy.authenticates() && !admits_all);
             self.certificate |= certificate.is_some() && !admits_all;
         }
         self
@@ -249,7 +246,7 @@ fn matches_any_pattern(patterns: &str, key: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use skiff_gateway_dataplane::table::Authorities;
-    use skiff_gateway_dataplane::table::traffic::ClientCertificate;
+    use skiff_gateway_dataplane::table::policy::ClientCertificate;
 
     use super::*;
 
@@ -259,7 +256,7 @@ mod tests {
             let mut certificate = ClientCertificate::new(Authorities::default());
             certificate.is_optional = is_optional;
             let mut policy = Policy::default();
-            policy.traffic_mut().access.client_certificate = Some(certificate);
+            policy.access.client_certificate = Some(certificate);
             let enforced = EnforcedAccessRules::default().with_rules_of(&[Arc::new(policy)]);
             assert_eq!(
                 check_annotation(&format!("haproxy.org/{key}"), "x", enforced).is_err(),

@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 use skiff_gateway_control::mesh::Table;
 use skiff_gateway_dataplane::server::NotServed;
 use skiff_gateway_dataplane::table::Policy;
-use skiff_gateway_dataplane::table::traffic::Guards;
+use skiff_gateway_dataplane::table::policy::Guards;
 use skiff_mesh_capture::{Guarded, PodInfo};
 use skiff_mesh_identity::directory::{Directory, Workload};
 

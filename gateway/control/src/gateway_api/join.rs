@@ -166,7 +166,7 @@ pub(super) fn build_ports(
         let (Protocol::Http(listeners) | Protocol::Tls(listeners)) = protocol else { continue };
         let name = format!("{}, listener {}", listener.owner, listener.name);
         let rejecting_policies = problem.map(|problem| {
-            let invalid = Some(problem.message.clone());
+            let invalid = Some(problem.message.clone().into());
             vec![Arc::new(Policy { name: name.clone(), invalid, ..Policy::default() })]
         });
         let mut reserved = reserve_hosts(gateway_key, listener, routes, owners);

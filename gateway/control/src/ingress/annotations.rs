@@ -364,7 +364,7 @@ impl Variables {
     pub(super) fn add_empty_nginx_snippet_if_needed(&self, route: &mut Route) {
         if self.needs_snippet.get() {
             let mut policy = Policy { name: "variables".to_owned(), ..Policy::default() };
-            policy.traffic_mut().edits.snippets.push(Arc::default());
+            policy.edits.snippets.push(Arc::default());
             route.policies.push(Arc::new(policy));
         }
     }

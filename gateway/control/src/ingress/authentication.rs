@@ -8,8 +8,8 @@
 use std::sync::Arc;
 
 use http::header::{AUTHORIZATION, HeaderName};
+use skiff_gateway_dataplane::table::policy::{Access, Addresses};
 use skiff_gateway_dataplane::table::snippet::{Compiler, Context, Directive, Snippet};
-use skiff_gateway_dataplane::table::traffic::{Access, Addresses};
 use skiff_gateway_dataplane::table::{
     BasicAuth, ConfigResult, Filter, HeaderEdits, Policy, Route, invalid,
 };
@@ -104,7 +104,7 @@ impl Authentication {
                 // The backend assumes that these headers come from the authentication service, so a
                 // client must not be able to send them.
                 let snippet = header_clearing_snippet(&external.response_headers);
-                policy.traffic_mut().edits.snippets.extend(snippet);
+                policy.edits.snippets.extend(snippet);
             }
             *auth_policy = Arc::new(policy);
             return Ok(());
@@ -141,11 +141,7 @@ fn header_clearing_snippet(names: &[HeaderName]) -> Option<Arc<Snippet>> {
 }
 
 fn policy_with_access(policy: &Policy, access: Access) -> Arc<Policy> {
-    let mut policy = Policy { traffic: None, ..policy.clone() };
-    if access.external.is_some() || access.satisfy_any.is_some() {
-        policy.traffic_mut().access = access;
-    }
-    Arc::new(policy)
+    Arc::new(Policy { access, ..policy.clone() })
 }
 
 fn read_basic_auth(annotations: &mut Annotations<'_>) -> ConfigResult<Option<BasicAuth>> {

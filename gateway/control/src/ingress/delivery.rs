@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skiff_gateway_dataplane::table::traffic::{Balance, Delivery, Failover};
+use skiff_gateway_dataplane::table::policy::{Balance, Delivery, Failover};
 use skiff_gateway_dataplane::table::{ConfigResult, Policy, Route, invalid};
 
 use super::annotations::{Annotations, parse_annotation_value};
@@ -42,8 +42,8 @@ pub(super) fn read_delivery_annotations(annotations: &mut Annotations<'_>, route
         // Put the settings for buffering, load balancing and failover into a new `Policy`. Its name
         // need not be unique for each Ingress, because this policy rejects no requests and has no
         // counters.
-        let mut policy = Policy { name: "backend annotations".to_owned(), ..Policy::default() };
-        policy.traffic_mut().delivery = delivery;
+        let policy =
+            Policy { name: "backend annotations".to_owned(), delivery, ..Policy::default() };
         route.policies.push(Arc::new(policy));
     }
 }
@@ -142,8 +142,7 @@ mod tests {
                 &mut Annotations::from_ingress(scope, &ingress, dialect),
                 &mut route,
             );
-            let delivery =
-                route.policies.first().map(|policy| &policy.traffic.as_ref().unwrap().delivery);
+            let delivery = route.policies.first().map(|policy| &policy.delivery);
             let settings = delivery.map(|delivery| {
                 (
                     delivery.send_timeout,

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use http::{HeaderValue, StatusCode};
 use serde_json::json;
+use skiff_gateway_dataplane::table::policy::{Compression, Edits, Mirror};
 use skiff_gateway_dataplane::table::snippet::{Compiler, Context, Directive, Snippet, Text};
-use skiff_gateway_dataplane::table::traffic::{Compression, Edits, Mirror};
 use skiff_gateway_dataplane::table::{ConfigError, ConfigResult, Upstream, Within as _, invalid};
 
 use super::annotations::{Annotations, Variables};
@@ -359,8 +359,7 @@ mod tests {
                 panic!()
             };
             let mut policies = routes.iter().flat_map(|route| &route.policies);
-            let compression =
-                policies.find_map(|policy| policy.traffic.as_ref()?.edits.compression.as_ref());
+            let compression = policies.find_map(|policy| policy.edits.compression.as_ref());
             assert_eq!(format!("{compression:?}"), format!("{expected:?}"), "{settings}");
         }
     }

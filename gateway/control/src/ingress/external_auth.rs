@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use http::{HeaderName, StatusCode};
+use skiff_gateway_dataplane::table::policy::{AuthCache, SubrequestOptions};
 use skiff_gateway_dataplane::table::snippet::{Directive, Text};
-use skiff_gateway_dataplane::table::traffic::{AuthCache, SubrequestOptions};
 use skiff_gateway_dataplane::table::{
     AuthTarget, ConfigResult, ExternalAuth, Template, Upstream, Within as _, invalid,
 };

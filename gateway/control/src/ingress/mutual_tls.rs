@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use skiff_gateway_dataplane::table::traffic::ClientCertificate;
+use skiff_gateway_dataplane::table::policy::ClientCertificate;
 use skiff_gateway_dataplane::table::{
     AltName, Authorities, ClientTls, ConfigResult, Pattern, Policy, Route, Template, Trust,
     Within as _, invalid,
@@ -31,7 +31,7 @@ pub(super) fn client_certificate_policy(annotations: &mut Annotations<'_>) -> Op
         );
         ClientCertificate::new(Authorities::default())
     });
-    policy.traffic_mut().access.client_certificate = Some(check);
+    policy.access.client_certificate = Some(check);
     Some(Arc::new(policy))
 }
 
@@ -40,9 +40,7 @@ pub(super) fn client_certificate_policy(annotations: &mut Annotations<'_>) -> Op
 pub(super) fn exempt_acme_challenge(path: &str, route: &mut Arc<Route>) {
     // Remove every policy that checks client certificates. This cannot remove an unrelated policy,
     // because only the `auth-tls-*` annotations create such policies.
-    let checks_certificate = |policy: &Arc<Policy>| {
-        policy.traffic.iter().any(|traffic| traffic.access.client_certificate.is_some())
-    };
+    let checks_certificate = |policy: &Arc<Policy>| policy.access.client_certificate.is_some();
     if path.starts_with("/.well-known/acme-challenge")
         && route.policies.iter().any(checks_certificate)
     {

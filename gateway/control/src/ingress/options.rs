@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use http::StatusCode;
-use skiff_gateway_dataplane::table::traffic::Edits;
+use skiff_gateway_dataplane::table::policy::Edits;
 use skiff_gateway_dataplane::table::{
     Affinity, ClientTls, ConfigError, ConfigResult, Filter, PathRewrite, Policy, Route, Template,
     invalid,
@@ -117,9 +117,7 @@ impl IngressOptions {
             } else {
                 name.to_owned()
             };
-            let mut policy = Policy { name, ..Policy::default() };
-            policy.traffic_mut().edits = edits;
-            Arc::new(policy)
+            Arc::new(Policy { name, edits, ..Policy::default() })
         };
         if let Some((text, snippet)) = planned.server_snippet {
             let edits = Edits { snippets: vec![snippet], ..Edits::default() };

@@ -471,10 +471,8 @@ impl IngressPlanBuilder<'_> {
             }
         };
         let mut upstream = resolved.unwrap_or_else(|error| {
-            let policies = self.options.route.policies.iter();
-            let has_fixed_response = policies
-                .flat_map(|policy| &policy.traffic)
-                .any(|traffic| traffic.has_fixed_response());
+            let mut policies = self.options.route.policies.iter();
+            let has_fixed_response = policies.any(|policy| policy.fixed_response.is_some());
             if !has_fixed_response {
                 let error = error.clone().followed_by("requests get a 503");
                 self.plan

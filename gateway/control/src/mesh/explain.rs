@@ -10,7 +10,7 @@ use http::request::Parts;
 use serde_json::Value;
 use skiff_api::mesh::ISTIO_LABEL;
 use skiff_client::Change;
-use skiff_gateway_dataplane::table::traffic::{Caller, Guards};
+use skiff_gateway_dataplane::table::policy::{Caller, Guards};
 use skiff_gateway_dataplane::table::{Address, AppProtocol, Backend, Filter, Route};
 use skiff_mesh_identity::directory::Directory;
 
@@ -123,9 +123,8 @@ impl Explainer {
         let names = Vec::from_iter(policies.iter().map(|policy| &*policy.name)).join(", ");
         let passes = format!("passes {names}");
         let has_token = request.is_some_and(|head| head.headers.contains_key(AUTHORIZATION));
-        let mut settings = policies.iter().flat_map(|policy| &policy.traffic);
         let needs_credential_check = guards.asks_for_credentials()
-            || (has_token && settings.any(|traffic| !traffic.access.issuers.is_empty()));
+            || (has_token && policies.iter().any(|policy| !policy.access.issuers.is_empty()));
         let verdict = match (guards.admit_stream(&caller), request) {
             _ if policies.is_empty() => Ok("no policy restricts access to the port".to_owned()),
             (verdict, _) if protocol == AppProtocol::Opaque => verdict.map(|()| passes),
@@ -199,9 +198,8 @@ impl Routing {
 
 /// Describes the settings of a route that may delay a call, make it fail, or deliver it twice.
 fn describe_faults_retries_and_mirrors(route: &Route) -> String {
-    let mut settings = route.policies.iter().flat_map(|policy| &policy.traffic);
-    let faults =
-        settings.any(|traffic| traffic.injects_faults()).then(|| "; injects faults".to_owned());
+    let has_faults = route.policies.iter().any(|policy| policy.fault.is_some());
+    let faults = has_faults.then(|| "; injects faults".to_owned());
     let limit = route.timeouts.request.map(|limit| format!("; times out after {limit:?}"));
     let retries = route.retry.as_ref().map(|retry| format!("; retries: {}", retry.attempts));
     let mirrors = route.filters.iter().filter_map(|filter| match filter {

@@ -94,9 +94,8 @@ impl PortRouter {
     /// Returns whether a connection has no possible destination. That is the case if the port has
     /// no routes and no endpoints, and requests do not wait for a backend.
     pub(super) fn has_no_destination(&self, kind: AddressKind) -> bool {
-        let mut settings = self.port.policies.iter().flat_map(|policy| &policy.traffic);
         let waits = self.port.app_protocol != AppProtocol::Opaque
-            && settings.any(|traffic| traffic.waits_for_backend());
+            && self.port.policies.iter().any(|policy| policy.wait_for_backend.is_some());
         let is_empty = || self.endpoints_for(kind).is_none_or(|list| list.get().is_empty());
         !waits && !self.has_routes() && is_empty()
     }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_gateway_dataplane::table::traffic::Balance;
+use skiff_gateway_dataplane::table::policy::Balance;
 use skiff_gateway_dataplane::table::{AppProtocol, Endpoints, Policy, Template};
 use skiff_mesh_identity::directory::Workload;
 
@@ -152,7 +152,6 @@ fn session_affinity_policy(scope: TranslationContext<'_>, spec: &Value) -> Optio
         return None;
     }
     let mut policy = Policy { name: scope.key.to_string(), ..Policy::default() };
-    policy.traffic_mut().delivery.balance =
-        Some(Balance::Client(Template::parse("$remote_addr").ok()?));
+    policy.delivery.balance = Some(Balance::Client(Template::parse("$remote_addr").ok()?));
     Some(Arc::new(policy))
 }

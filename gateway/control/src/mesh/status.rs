@@ -96,7 +96,7 @@ fn route_policy_warning(model: &MeshModel, plan: &TrafficPolicyPlan) -> Option<P
         |key: &&ObjectKey| model.routes.get(key).is_some_and(|parents| !parents.is_empty());
     let route = plan.targets.iter().map(|(key, _)| key).find(is_attached)?;
     if let Some(cause) = &plan.policy.invalid {
-        let hint = if plan.needs_secret { "; the mesh reads no Secrets" } else { "" };
+        let hint = if cause.needs_secret { "; the mesh reads no Secrets" } else { "" };
         let message = format!("{route} responds to mesh members with 500: {cause}{hint}");
         return Some(Problem::new("Invalid", message));
     }

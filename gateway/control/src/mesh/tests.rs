@@ -609,7 +609,7 @@ fn other_processes_learn_the_last_selector_from_the_status() {
 
 #[test]
 fn a_policy_without_its_service_exempts_no_pod_from_mutual_tls() {
-    use skiff_gateway_dataplane::table::traffic::MutualTls;
+    use skiff_gateway_dataplane::table::policy::MutualTls;
 
     let mut mesh = TestMesh::new();
     let permissive = policy_for_db("uid", &Value::Null).replace("Strict", "Permissive");
@@ -618,8 +618,7 @@ fn a_policy_without_its_service_exempts_no_pod_from_mutual_tls() {
         let labels = Arc::new([("app".to_owned(), "db".to_owned())].into());
         let pod = Workload { namespace: "a".into(), labels, ..Workload::default() };
         let guards = mesh.table().guards(&pod, 8080);
-        let mut traffic = guards.iter().filter_map(|policy| policy.traffic.as_ref());
-        traffic.any(|traffic| traffic.access.mutual_tls == Some(MutualTls::Permissive))
+        guards.iter().any(|policy| policy.access.mutual_tls == Some(MutualTls::Permissive))
     };
 
     mesh.put_db_service("db", 1);

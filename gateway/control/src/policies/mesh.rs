@@ -10,8 +10,8 @@ use std::sync::{Arc, LazyLock};
 
 use serde_json::{Map, Value};
 use skiff_api::messages::DOES_NOT_EXIST;
-use skiff_gateway_dataplane::table::Policy;
-use skiff_gateway_dataplane::table::traffic::{Balance, MutualTls};
+use skiff_gateway_dataplane::table::policy::{Balance, MutualTls};
+use skiff_gateway_dataplane::table::{Policy, invalid};
 
 use super::selections::{LastKnownServiceSelectors, ServiceSelectorAndPorts};
 use super::{Policies, PolicyTarget};
@@ -118,7 +118,7 @@ pub(super) fn plan_policy_for_mesh(
     let client_half = half(true);
     let at_server = server_half();
     let mistakes = at_server.iter().chain(&client_half).flat_map(|half| &half.invalid);
-    let mut problems = Vec::from_iter(mistakes.map(|cause| Problem::new("Invalid", &**cause)));
+    let mut problems = Vec::from_iter(mistakes.map(|cause| Problem::new("Invalid", cause.clone())));
     if let Some((other, _)) = targets.iter().find(|target| !is_mesh_target(target))
         && let Some(name) = MESH_ONLY_FIELDS.iter().find(|name| spec.get(name).is_some())
     {
@@ -189,8 +189,8 @@ impl Policies {
     ) -> Vec<Arc<Policy>> {
         static DEFAULTS: LazyLock<Arc<Policy>> = LazyLock::new(|| {
             let mut policy = Policy { name: "the mesh's defaults".into(), ..Policy::default() };
-            policy.traffic_mut().delivery.balance = Some(Balance::LeastRequest);
-            policy.traffic_mut().delivery.serves_pods = true;
+            policy.delivery.balance = Some(Balance::LeastRequest);
+            policy.delivery.serves_pods = true;
             Arc::new(policy)
         });
         let namespace = ObjectKey::new(Kind::Namespace, &service.namespace, &service.namespace);
@@ -262,7 +262,7 @@ fn mark_policy_invalid_if_it_uses_secret(mut policy: Policy, spec: &Value) -> Po
         if part.get("secretRef").is_some()
             || authorities.any(|reference| reference["kind"] == "Secret")
         {
-            policy.invalid = Some(format!(
+            policy.invalid = Some(invalid!(
                 "{name}: the mesh reads no Secrets; put public keys in a ConfigMap, or check \
                  passwords and API keys at the gateway"
             ));
@@ -278,7 +278,7 @@ fn mark_policy_invalid_if_it_uses_secret(mut policy: Policy, spec: &Value) -> Po
 /// to all ports. With these settings, it could admit clients that another policy rejects.
 fn without_exemptions(policy: Policy) -> Arc<Policy> {
     let mut policy = without_permissive_mtls(policy);
-    let access = &mut policy.traffic_mut().access;
+    let access = &mut policy.access;
     access
         .authorization
         .iter_mut()
@@ -288,7 +288,7 @@ fn without_exemptions(policy: Policy) -> Arc<Policy> {
 }
 
 fn without_permissive_mtls(mut policy: Policy) -> Policy {
-    policy.traffic_mut().access.mutual_tls.take_if(|mode| *mode == MutualTls::Permissive);
+    policy.access.mutual_tls.take_if(|mode| *mode == MutualTls::Permissive);
     policy
 }
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_api::mesh::policy;
-use skiff_gateway_dataplane::table::traffic::translate_with_error;
+use skiff_gateway_dataplane::table::policy::translate;
 use skiff_gateway_dataplane::table::{
-    AltName, Certificate, ClientTls, ConfigError, ConfigResult, Policy, Trust, invalid,
+    AltName, Certificate, ClientTls, ConfigResult, Policy, Trust, invalid,
 };
 
 pub(crate) use self::mesh::InboundPoliciesByNamespace;
@@ -54,8 +54,6 @@ pub(crate) struct TrafficPolicyPlan {
     pub(crate) lists_addresses: bool,
     /// Whether the policy has an access rule that works only for HTTP, such as a password check.
     pub(crate) has_http_access_rule: bool,
-    /// Whether `policy` is invalid because a Secret is missing.
-    pub(crate) needs_secret: bool,
     /// The TrafficPolicy's settings in the form that the mesh enforces. This is `Some` if the
     /// policy targets at least one Service or namespace. The mesh, and not the gateway, then writes
     /// the policy's status.
@@ -209,23 +207,21 @@ fn plan_traffic_policy(
     let lists_addresses = policy::lists_addresses(spec) || has_unknown_field;
     let has_http_access_rule = policy::has_http_access_rule(spec);
     let targets = traffic_targets(key, object);
-    let (mut policy, mut error) = translate_traffic_spec(reader, isolation, spec);
+    let mut policy = translate_traffic_spec(reader, isolation, spec);
     if mesh::MESH_ONLY_FIELDS.into_iter().any(has) {
         policy.invalid = Some(
             "mutualTLS and authorization need a Service or Namespace as the policy's target".into(),
         );
-        error = None;
     }
     TrafficPolicyPlan {
         mesh: mesh::plan_policy_for_mesh(reader, last_selections, &targets, spec, &|half| {
-            translate_traffic_spec(reader, isolation, half).0
+            translate_traffic_spec(reader, isolation, half)
         }),
         targets,
         policy: Arc::new(policy),
         is_access_rule: lists_addresses || has_http_access_rule,
         lists_addresses,
         has_http_access_rule,
-        needs_secret: error.is_some_and(|error| error.needs_secret),
     }
 }
 
@@ -233,25 +229,25 @@ fn translate_traffic_spec(
     reader: &Reader<'_>,
     isolation: &NamespaceIsolation,
     spec: &Value,
-) -> (Policy, Option<ConfigError>) {
+) -> Policy {
     let key = reader.subject;
     let read = |kind: &str, name: &str| {
         let kind = if kind == "Secret" { Kind::Secret } else { Kind::ConfigMap };
         reader.decoded_data(&ObjectKey::new(kind, &key.namespace, name)).ok()
     };
-    let (mut policy, mut mistake) = translate_with_error(&key.namespace, &key.name, spec, &read);
-    for server in policy.traffic.iter().flat_map(|traffic| traffic.servers()) {
+    let mut policy = translate(&key.namespace, &key.name, spec, &read);
+    let mut refusal = None;
+    for server in policy.servers() {
         if let Err(error) =
             isolation.add_address_check(reader, server, None, Purpose::Authentication)
         {
-            policy.invalid = Some(error.to_string());
-            mistake = Some(error);
+            refusal = Some(error);
         }
     }
-    if let Some(problem) = UnknownFields::of(key.kind, spec).anywhere() {
-        policy.invalid.get_or_insert(problem.message);
-    }
-    (policy, mistake)
+    let unknown_field =
+        UnknownFields::of(key.kind, spec).anywhere().map(|problem| problem.message.into());
+    policy.invalid = refusal.or(policy.invalid).or(unknown_field);
+    policy
 }
 
 fn plan_backend_tls(reader: &Reader<'_>, key: &ObjectKey, object: &Value) -> BackendTlsPlan {

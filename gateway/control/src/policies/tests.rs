@@ -1,6 +1,6 @@
 //! Tests of TrafficPolicies that target Services and namespaces.
 
-use skiff_gateway_dataplane::table::traffic::{Caller, Guards};
+use skiff_gateway_dataplane::table::policy::{Caller, Guards};
 
 use super::*;
 use crate::tests::{Cluster, key};
@@ -89,5 +89,5 @@ fn a_pod_gets_the_server_half_once() {
         panic!("not one policy")
     };
     assert_eq!(only.max_body_bytes, Some(1));
-    assert_eq!(only.traffic.as_ref().unwrap().delivery.timeout, None);
+    assert_eq!(only.delivery.timeout, None);
 }

@@ -167,7 +167,7 @@ fn traffic_policy_problem(objects: &WatchedObjects, plan: &TrafficPolicyPlan) ->
         (!has_listener_or_rule(&object, section))
             .then(|| format!("{target} has no listener or rule {section}{effect}"))
     });
-    let invalid = plan.policy.invalid.as_deref().map(|error| Problem::new("Invalid", error));
+    let invalid = plan.policy.invalid.clone().map(|error| Problem::new("Invalid", error));
     invalid.or(missing.map(|message| Problem::new("TargetNotFound", message)))
 }
 

@@ -8,7 +8,7 @@ use http::StatusCode;
 use super::{FilterState, GrantedResources, external_auth, issuers};
 use crate::message::{self, RequestRefusal, headers, truncated_sha256};
 use crate::request::Request;
-use crate::table::traffic::{Addresses, ApiKeyAuthSettings};
+use crate::table::policy::{Addresses, ApiKeyAuthSettings};
 use crate::table::{ExternalAuth, Policy};
 
 pub(super) async fn authenticate(
@@ -17,32 +17,29 @@ pub(super) async fn authenticate(
     request: &mut Request,
     grant: &mut GrantedResources,
 ) -> Result<(), RequestRefusal> {
-    let Some(traffic) = &policy.traffic else {
-        return check_basic_auth(state, policy, request).await;
-    };
-    if let Some(certificate) = &traffic.access.client_certificate {
+    if let Some(certificate) = &policy.access.client_certificate {
         certificate.authenticate(request)?;
     }
-    let external = traffic.access.external.as_deref();
-    match &traffic.access.satisfy_any {
+    let external = policy.access.external.as_deref();
+    match &policy.access.satisfy_any {
         Some(addresses) => {
             satisfy_any_method(state, policy, addresses, external, request, grant).await?
         }
         None => check_basic_auth(state, policy, request).await?,
     }
-    if let Some(keys) = &traffic.api_keys {
+    if let Some(keys) = &policy.api_keys {
         keys.authenticate(request)?;
     }
-    if !traffic.access.issuers.is_empty() {
-        issuers::verify_optional_token(&traffic.access.issuers, &state.key_sets, request).await?;
+    if !policy.access.issuers.is_empty() {
+        issuers::verify_optional_token(&policy.access.issuers, &state.key_sets, request).await?;
     }
-    if let Some(jwt) = &traffic.jwt {
-        jwt.authenticate(traffic.digest, &state.key_sets, request).await?;
+    if let Some(jwt) = &policy.jwt {
+        jwt.authenticate(policy.digest, &state.key_sets, request).await?;
     }
-    if let Some(external) = external.filter(|_| traffic.access.satisfy_any.is_none()) {
+    if let Some(external) = external.filter(|_| policy.access.satisfy_any.is_none()) {
         Box::pin(external_auth::authenticate(
             &state.auth_responses,
-            traffic.digest,
+            policy.digest,
             external,
             request,
             grant,

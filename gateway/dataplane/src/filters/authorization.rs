@@ -6,7 +6,7 @@ use http::header::CONTENT_TYPE;
 
 use crate::message::RequestRefusal;
 use crate::request::Request;
-use crate::table::traffic::Guards;
+use crate::table::policy::Guards;
 
 /// Checks a request against the mutual TLS mode and the authorization rules. A rejected request
 /// always gets the same response body as in Envoy, because tutorials look for that text.

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::table::traffic::CircuitBreaker;
+use crate::table::policy::CircuitBreaker;
 
 /// The state of the circuit breakers by name. A circuit has an entry only if its last request
 /// failed.

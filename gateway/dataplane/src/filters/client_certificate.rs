@@ -15,7 +15,7 @@ use crate::message::{self, RequestRefusal, headers};
 use crate::request::Request;
 use crate::request::certificate::{CertificateVerdict, certificate_checks, verify_chain_cached};
 use crate::table::Route;
-use crate::table::traffic::ClientCertificate;
+use crate::table::policy::ClientCertificate;
 
 /// The gateway sends some responses before it authenticates the client, such as redirects and CORS
 /// preflight responses. This function returns such an `early_response` only if the client passes

@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::Policies;
 use crate::message;
 use crate::message::body::{Body, BodyError, PolledFrame};
-use crate::table::traffic::Compression;
+use crate::table::policy::Compression;
 
 /// Limits the number of gzip encoders, because each one needs about 400 KiB. While all encoders are
 /// in use, further responses are sent uncompressed.
@@ -39,9 +39,9 @@ impl Compressor {
     /// `Accept-Encoding` header. Returns `None` if no policy turns compression on.
     pub(crate) fn for_request(policies: Policies<'_>, head: &http::request::Parts) -> Option<Self> {
         let (_, settings) =
-            policies.most_specific_setting(|traffic| traffic.compression.as_ref()).or_else(
-                || policies.most_specific_setting(|traffic| traffic.edits.compression.as_ref()),
-            )?;
+            policies.most_specific_setting(|policy| policy.compression.as_ref()).or_else(|| {
+                policies.most_specific_setting(|policy| policy.edits.compression.as_ref())
+            })?;
         let client_accepts_gzip = head.method != Method::HEAD
             && head.version >= Version::HTTP_11
             && accepts_gzip(&head.headers);

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use super::Policies;
 use crate::request::Request;
-use crate::table::traffic::Traffic;
-use crate::table::{Route, Timeouts, Upstream};
+use crate::table::{Policy, Route, Timeouts, Upstream};
 use crate::upstream::balance::{self, BalancingAlgorithm, EndpointPicker};
 use crate::upstream::retry::{RetryBudget, RetryRules};
 use crate::upstream::{RequestBuffering, UpstreamCall};
@@ -15,7 +14,7 @@ use crate::upstream::{RequestBuffering, UpstreamCall};
 /// policy specifies a dialler, this makes the request use it. Mirrored requests and calls to an
 /// authentication service then use it too.
 pub(crate) fn choose_dialler(policies: Policies<'_>, request: &mut Request) {
-    if let Some(dialler) = policy_setting(policies, |traffic| traffic.delivery.dialler.as_ref()) {
+    if let Some(dialler) = policy_setting(policies, |policy| policy.delivery.dialler.as_ref()) {
         request.dialler = dialler.clone();
     }
 }
@@ -26,42 +25,42 @@ pub(crate) fn plan_backend_call<'a>(
     upstream: &'a Upstream,
     request: &'a Request,
 ) -> UpstreamCall<'a> {
-    let balance = policy_setting(policies, |traffic| traffic.delivery.balance.as_ref());
+    let balance = policy_setting(policies, |policy| policy.delivery.balance.as_ref());
     let choice = EndpointPicker {
         session: balance::session_token(route, &request.head.headers),
         algorithm: BalancingAlgorithm::from_setting(balance, &|key| request.render(key)),
-        ejection: policy_setting(policies, |traffic| traffic.delivery.ejection.as_ref()),
+        ejection: policy_setting(policies, |policy| policy.delivery.ejection.as_ref()),
     };
     let retry =
-        route.retry.as_ref().or_else(|| policy_setting(policies, |traffic| traffic.retry.as_ref()));
+        route.retry.as_ref().or_else(|| policy_setting(policies, |policy| policy.retry.as_ref()));
     let percent =
-        policy_setting(policies, |traffic| traffic.delivery.retry_budget_percent.as_ref()).copied();
+        policy_setting(policies, |policy| policy.delivery.retry_budget_percent.as_ref()).copied();
     let budget =
         RetryBudget { percent, debts: &upstream.endpoints.retry_debts, client: &request.dialler };
     let is_for_pod = policies.serve_mesh_pods();
     let rules = RetryRules {
         retry,
-        failover: policy_setting(policies, |traffic| traffic.delivery.failover.as_ref()),
+        failover: policy_setting(policies, |policy| policy.delivery.failover.as_ref()),
         budget: (percent.is_some() || (is_for_pod && retry.is_some())).then_some(budget),
         knows_grpc: is_for_pod,
-        wait: policy_setting(policies, |traffic| traffic.wait_for_backend.as_ref()).copied(),
+        wait: policy_setting(policies, |policy| policy.wait_for_backend.as_ref()).copied(),
     };
     let timeout_or_policy = |route_timeout: Option<Duration>, field| {
         route_timeout.or_else(|| policy_setting(policies, field).copied())
     };
     let timeouts = Timeouts {
-        request: timeout_or_policy(route.timeouts.request, |traffic| {
-            traffic.delivery.timeout.as_ref()
+        request: timeout_or_policy(route.timeouts.request, |policy| {
+            policy.delivery.timeout.as_ref()
         }),
-        connect: timeout_or_policy(route.timeouts.connect, |traffic| {
-            traffic.delivery.connect_timeout.as_ref()
+        connect: timeout_or_policy(route.timeouts.connect, |policy| {
+            policy.delivery.connect_timeout.as_ref()
         }),
         ..route.timeouts
     };
     let buffers_requests =
-        policy_setting(policies, |traffic| traffic.delivery.buffers_requests.as_ref());
+        policy_setting(policies, |policy| policy.delivery.buffers_requests.as_ref());
     UpstreamCall {
-        pool: policy_setting(policies, |traffic| traffic.delivery.pool.as_ref()),
+        pool: policy_setting(policies, |policy| policy.delivery.pool.as_ref()),
         choice,
         rules,
         buffering: match buffers_requests {
@@ -69,7 +68,7 @@ pub(crate) fn plan_backend_call<'a>(
             None if route.source.kind == "Ingress" => RequestBuffering::Brief,
             _ => RequestBuffering::Off,
         },
-        send_timeout: policy_setting(policies, |traffic| traffic.delivery.send_timeout.as_ref())
+        send_timeout: policy_setting(policies, |policy| policy.delivery.send_timeout.as_ref())
             .copied(),
         dialler: &request.dialler,
         origin: request.origin.as_ref(),
@@ -80,6 +79,6 @@ pub(crate) fn plan_backend_call<'a>(
     }
 }
 
-fn policy_setting<T>(policies: Policies<'_>, field: fn(&Traffic) -> Option<&T>) -> Option<&T> {
+fn policy_setting<T>(policies: Policies<'_>, field: fn(&Policy) -> Option<&T>) -> Option<&T> {
     Some(policies.most_specific_setting(field)?.1)
 }

@@ -13,8 +13,8 @@ use http::{HeaderMap, Response, StatusCode};
 use crate::message::body::Body;
 use crate::message::{self, RequestRefusal};
 use crate::request::Request;
+use crate::table::policy::Edits;
 use crate::table::template::TemplateVariable;
-use crate::table::traffic::Edits;
 use crate::table::{Route, Upstream};
 use crate::upstream;
 
@@ -37,9 +37,10 @@ pub(crate) fn upstream_or_default_backend<'a>(
     else {
         return route_upstream;
     };
-    let mut traffic = route.policies.iter().flat_map(|policy| &policy.traffic);
-    let waits_for_endpoint = traffic
-        .any(|settings| settings.scale_to_zero.is_some() || settings.wait_for_backend.is_some());
+    let waits_for_endpoint = route
+        .policies
+        .iter()
+        .any(|policy| policy.scale_to_zero.is_some() || policy.wait_for_backend.is_some());
     if waits_for_endpoint
         || !route_upstream.endpoints.get().is_empty()
         || default.endpoints.get().is_empty()

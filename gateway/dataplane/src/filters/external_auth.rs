@@ -13,7 +13,7 @@ use http::{Response, StatusCode};
 use super::GrantedResources;
 use crate::message::{self, RequestRefusal, headers, truncated_sha256};
 use crate::request::{Request, ResultCache, percent_encode_all};
-use crate::table::traffic::AuthCache;
+use crate::table::policy::AuthCache;
 use crate::table::{AuthTarget, Dialler, ExternalAuth, Variable};
 use crate::upstream;
 

@@ -8,7 +8,7 @@ use http::header::CONTENT_TYPE;
 
 use crate::message::{GRPC_STATUS, RequestRefusal};
 use crate::table::Policy;
-use crate::table::traffic::FaultInjection;
+use crate::table::policy::FaultInjection;
 
 pub(crate) async fn inject_fault(
     policy: &Policy,

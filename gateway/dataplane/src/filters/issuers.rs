@@ -27,7 +27,7 @@ pub(super) async fn verify_optional_token(
     if !scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer")) {
         return Ok(());
     }
-    for issuer in issuers.iter().flat_map(|issuer| &issuer.traffic) {
+    for issuer in issuers {
         let Some(jwt) = &issuer.jwt else { continue };
         match jwt.authenticate(issuer.digest, key_sets, request).await {
             Ok(()) => return Ok(()),

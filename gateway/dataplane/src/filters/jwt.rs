@@ -14,8 +14,8 @@ use skiff_util::panics::{Work, guard};
 use crate::message::{self, RequestRefusal};
 use crate::request::Request;
 use crate::table::Dialler;
-use crate::table::traffic::jwt_keys::{self, VerificationKey};
-use crate::table::traffic::{ClaimRequirement, JwksSource, JwtKeys, JwtSettings};
+use crate::table::policy::jwt_keys::{self, VerificationKey};
+use crate::table::policy::{ClaimRequirement, JwksSource, JwtKeys, JwtSettings};
 use crate::upstream;
 
 const CLOCK_SKEW_SECONDS: f64 = 5.0;

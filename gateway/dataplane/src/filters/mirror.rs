@@ -33,8 +33,7 @@ pub(crate) fn mirror_request(
             && rand::random::<f64>() < *fraction
         {
             let mut head = request.head.clone();
-            let mut settings = route.policies.iter().flat_map(|policy| &policy.traffic);
-            if settings.any(|traffic| traffic.delivery.shadows_host) {
+            if route.policies.iter().any(|policy| policy.delivery.shadows_host) {
                 add_shadow_suffix(&mut head);
             }
             let mut upstream = upstream.clone();

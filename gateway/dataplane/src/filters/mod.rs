@@ -42,7 +42,7 @@ use crate::message::headers::underscores_to_dashes;
 use crate::message::{RequestRefusal, truncated_sha256};
 use crate::peers::Peers;
 use crate::request::Request;
-use crate::table::traffic::{Attribute, CircuitBreaker, Guards, Traffic};
+use crate::table::policy::{Attribute, CircuitBreaker, Guards};
 use crate::table::{Filter, Match, Policy, RateLimit, Upstream, Variable};
 
 /// The state that the proxy keeps between requests to enforce TrafficPolicies and route filters.
@@ -193,55 +193,46 @@ impl Policy {
         !self.rate_limits.is_empty()
             || self.max_concurrent_per_client.is_some()
             || self.basic_auth.is_some()
-            || self
-                .traffic
-                .iter()
-                .any(|traffic| traffic.authenticates() || !traffic.access.issuers.is_empty())
+            || self.authenticates()
+            || !self.access.issuers.is_empty()
     }
 
     /// Lists the features that the policy uses, separated by commas, for the explanation of a
     /// route.
     pub(crate) fn list_enabled_policy_features(&self) -> String {
-        let has = |setting: fn(&Traffic) -> bool| self.traffic.as_deref().is_some_and(setting);
         let settings = [
             (self.invalid.is_some(), "invalid"),
             (!self.allow.is_empty() || !self.deny.is_empty(), "client addresses"),
             (self.max_concurrent_per_client.is_some(), "concurrency limit"),
             (!self.rate_limits.is_empty(), "rate limit"),
             (self.basic_auth.is_some(), "basic authentication"),
-            (has(|traffic| traffic.api_keys.is_some()), "API key"),
-            (has(|traffic| traffic.jwt.is_some()), "JWT"),
-            (has(|traffic| traffic.access.external.is_some()), "external authentication"),
-            (has(|traffic| traffic.access.satisfy_any.is_some()), "any one method suffices"),
-            (has(|traffic| traffic.access.client_certificate.is_some()), "client certificate"),
+            (self.api_keys.is_some(), "API key"),
+            (self.jwt.is_some(), "JWT"),
+            (self.access.external.is_some(), "external authentication"),
+            (self.access.satisfy_any.is_some(), "any one method suffices"),
+            (self.access.client_certificate.is_some(), "client certificate"),
             (self.max_body_bytes.is_some(), "body limit"),
-            (has(|traffic| !traffic.edits.snippets.is_empty()), "nginx directives"),
-            (has(|traffic| traffic.edits.hsts.is_some()), "HSTS"),
-            (has(|traffic| traffic.edits.default_backend.is_some()), "default backend"),
-            (has(|traffic| traffic.edits.mirror.is_some()), "mirror"),
-            (
-                has(|traffic| !traffic.request.is_empty() || !traffic.response.is_empty()),
-                "templates",
-            ),
-            (has(|traffic| traffic.cache.is_some()), "cache"),
-            (has(|traffic| traffic.fixed_response.is_some()), "fixed response"),
-            (
-                has(|traffic| traffic.compression.is_some() || traffic.edits.compression.is_some()),
-                "compression",
-            ),
-            (has(|traffic| traffic.grpc_web), "gRPC-Web"),
-            (has(|traffic| traffic.transcoder.is_some()), "REST to gRPC"),
-            (has(|traffic| traffic.scale_to_zero.is_some()), "scale to zero"),
-            (has(|traffic| traffic.circuit_breaker.is_some()), "circuit breaker"),
-            (has(|traffic| traffic.delivery.balance.is_some()), "load balancing"),
-            (has(|traffic| traffic.delivery.ejection.is_some()), "outlier detection"),
-            (has(|traffic| traffic.delivery.failover.is_some()), "failover"),
-            (has(|traffic| traffic.delivery.buffers_requests == Some(true)), "request buffering"),
-            (has(|traffic| traffic.retry.is_some()), "retries"),
-            (has(|traffic| traffic.delivery.timeout.is_some()), "time-out"),
-            (has(|traffic| traffic.delivery.pool.is_some()), "connection pool"),
-            (has(|traffic| traffic.fault.is_some()), "fault injection"),
-            (has(|traffic| traffic.wait_for_backend.is_some()), "wait for a backend"),
+            (!self.edits.snippets.is_empty(), "nginx directives"),
+            (self.edits.hsts.is_some(), "HSTS"),
+            (self.edits.default_backend.is_some(), "default backend"),
+            (self.edits.mirror.is_some(), "mirror"),
+            (self.request.is_some() || self.response.is_some(), "templates"),
+            (self.cache.is_some(), "cache"),
+            (self.fixed_response.is_some(), "fixed response"),
+            (self.compression.is_some() || self.edits.compression.is_some(), "compression"),
+            (self.grpc_web, "gRPC-Web"),
+            (self.transcoder.is_some(), "REST to gRPC"),
+            (self.scale_to_zero.is_some(), "scale to zero"),
+            (self.circuit_breaker.is_some(), "circuit breaker"),
+            (self.delivery.balance.is_some(), "load balancing"),
+            (self.delivery.ejection.is_some(), "outlier detection"),
+            (self.delivery.failover.is_some(), "failover"),
+            (self.delivery.buffers_requests == Some(true), "request buffering"),
+            (self.retry.is_some(), "retries"),
+            (self.delivery.timeout.is_some(), "time-out"),
+            (self.delivery.pool.is_some(), "connection pool"),
+            (self.fault.is_some(), "fault injection"),
+            (self.wait_for_backend.is_some(), "wait for a backend"),
         ];
         settings
             .into_iter()
@@ -272,8 +263,7 @@ impl<'a> Policies<'a> {
 
     /// Adds the policies that apply only to requests for `upstream`.
     pub(crate) fn with_upstream_policies(self, upstream: &Upstream) -> Self {
-        let mut per_upstream =
-            self.traffic_settings().filter_map(|traffic| traffic.upstream_policies.as_ref());
+        let mut per_upstream = self.iter().filter_map(|policy| policy.upstream_policies.as_ref());
         match per_upstream.find(|(name, _)| *name == upstream.name) {
             Some((_, backend)) => Self { backend, ..self },
             None => self,
@@ -284,15 +274,11 @@ impl<'a> Policies<'a> {
         self.gateway.iter().chain(self.backend).chain(self.route)
     }
 
-    pub(crate) fn traffic_settings(self) -> impl DoubleEndedIterator<Item = &'a Traffic> {
-        self.iter().filter_map(|policy| policy.traffic.as_deref())
-    }
-
     /// Returns whether authentication sets the attribute. Authentication sets the claims of a
     /// token, and the headers that are copied from the response of an authentication service.
     fn is_set_by_authentication(self, attribute: &Attribute) -> bool {
         let Attribute::Header(name) = attribute else { return attribute.needs_token() };
-        let services = self.traffic_settings().flat_map(|traffic| &traffic.access.external);
+        let services = self.iter().flat_map(|policy| &policy.access.external);
         let mut copied_headers = services.flat_map(|external| &external.response_headers);
         copied_headers.any(|other| {
             underscores_to_dashes(other.as_str()).eq(underscores_to_dashes(name.as_str()))
@@ -302,7 +288,7 @@ impl<'a> Policies<'a> {
     /// Returns true if these policies apply to calls of pods through the mesh, and not to requests
     /// through the gateway. Caching, retries and circuit breakers work differently for such calls.
     pub(crate) fn serve_mesh_pods(self) -> bool {
-        self.traffic_settings().any(|traffic| traffic.delivery.serves_pods)
+        self.iter().any(|policy| policy.delivery.serves_pods)
     }
 
     /// Some settings, such as a timeout, can have only one value for a request. This returns the
@@ -310,13 +296,13 @@ impl<'a> Policies<'a> {
     /// backend's policy, which overrides a Gateway's policy.
     pub(crate) fn most_specific_setting<T>(
         self,
-        setting: fn(&Traffic) -> Option<&T>,
-    ) -> Option<(&'a Policy, &'a T)> {
+        setting: fn(&Policy) -> Option<&T>,
+    ) -> Option<(&'a Arc<Policy>, &'a T)> {
         self.route
             .iter()
             .chain(self.backend)
             .chain(self.gateway)
-            .find_map(|policy| Some((&**policy, setting(policy.traffic.as_ref()?)?)))
+            .find_map(|policy| Some((policy, setting(policy)?)))
     }
 }
 

@@ -20,7 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{FilterState, GrantedResources};
 use crate::message::RequestRefusal;
-use crate::table::traffic::ScaleToZeroSettings;
+use crate::table::policy::ScaleToZeroSettings;
 use crate::table::{Port, Serves, Table, Upstream};
 
 /// The interval between repeated scale-up requests. The gateway repeats them while HTTP requests
@@ -78,9 +78,7 @@ impl IdleTimers {
             let Serves::Http(routes) = &listener.serves else { continue };
             let policies =
                 routes.iter().flat_map(|route| &route.policies).chain(&listener.policies);
-            for settings in
-                policies.filter_map(|policy| policy.traffic.as_ref()?.scale_to_zero.as_ref())
-            {
+            for settings in policies.filter_map(|policy| policy.scale_to_zero.as_ref()) {
                 let idle = desired.entry(&settings.deployment).or_default();
                 *idle = settings.idle.max(*idle);
             }

@@ -15,7 +15,7 @@ use super::grpc_web::{grpc_frame, set_grpc_headers};
 use super::transform::{MAX_JSON_BYTES, set_headers_for_new_body};
 use crate::message::body::{Body, BodyError};
 use crate::message::{self, RequestRefusal};
-use crate::table::traffic::grpc_binding::{RestToGrpcMapping, Transcoder, grpc_path, to_json};
+use crate::table::policy::grpc_binding::{RestToGrpcMapping, Transcoder, grpc_path, to_json};
 
 /// The HTTP status for each gRPC status code.
 const HTTP_STATUS_BY_GRPC_CODE: [u16; 17] =

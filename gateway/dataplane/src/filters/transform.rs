@@ -14,8 +14,8 @@ use crate::message::body::Body;
 use crate::message::{self, MalformedMessage, RequestRefusal, headers, xml};
 use crate::request::Request;
 use crate::table::Variable;
+use crate::table::policy::{BodyTemplate, FixedResponse, MessageTransform};
 use crate::table::template::TemplateVariable;
-use crate::table::traffic::{BodyTemplate, FixedResponse, MessageTransform};
 
 /// The largest body that is parsed as JSON. The limit is small, because parsed JSON needs many
 /// times the memory of its text.
@@ -27,9 +27,13 @@ impl Policies<'_> {
         request: &mut Request,
         mut body: Body,
     ) -> Result<Body, RequestRefusal> {
-        for traffic in self.traffic_settings() {
-            traffic.response.ask_backend_for_parsable_body(&mut request.head.headers);
-            body = traffic.request.edit_request(request, body).await?;
+        for policy in self.iter() {
+            if let Some(transform) = &policy.response {
+                transform.ask_backend_for_parsable_body(&mut request.head.headers);
+            }
+            if let Some(transform) = &policy.request {
+                body = transform.edit_request(request, body).await?;
+            }
         }
         Ok(body)
     }
@@ -39,10 +43,11 @@ impl Policies<'_> {
         request: &Request,
         mut response: Response<Body>,
     ) -> Result<Response<Body>, RequestRefusal> {
-        for traffic in self.traffic_settings().rev() {
-            let edited = traffic.response.edit_response_body(request, response).await;
+        for policy in self.iter().rev() {
+            let Some(transform) = &policy.response else { continue };
+            let edited = transform.edit_response_body(request, response).await;
             response = edited.map_err(RequestRefusal::bad_gateway)?;
-            set_headers(response.headers_mut(), traffic.response.render_headers(request));
+            set_headers(response.headers_mut(), transform.render_headers(request));
         }
         Ok(response)
     }
@@ -75,10 +80,6 @@ impl FixedResponse {
 }
 
 impl MessageTransform {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.headers.is_empty() && self.body.is_none() && self.method.is_none()
-    }
-
     /// A template that rewrites a response body needs the complete, uncompressed body. This edits
     /// the request headers, so that the backend sends such a body. If the template expects XML, the
     /// request also asks for XML.

@@ -13,7 +13,7 @@ use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 
 use super::{Request, ResultCache, percent_encode_all};
 use crate::message::truncated_sha256;
-use crate::table::traffic::ClientCertificate;
+use crate::table::policy::ClientCertificate;
 use crate::table::{Authorities, Policy, Route};
 
 /// The time for which the result of a certificate check is cached. A certificate may therefore
@@ -66,9 +66,10 @@ impl CertificateVerdict {
 pub(crate) fn certificate_checks(
     route: &Route,
 ) -> impl Iterator<Item = (&Arc<Policy>, &ClientCertificate)> {
-    route.policies.iter().filter_map(|policy| {
-        Some((policy, policy.traffic.as_ref()?.access.client_certificate.as_ref()?))
-    })
+    route
+        .policies
+        .iter()
+        .filter_map(|policy| Some((policy, policy.access.client_certificate.as_ref()?)))
 }
 
 pub(crate) fn verify_chain_cached(

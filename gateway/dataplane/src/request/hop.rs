@@ -9,7 +9,7 @@ use http::header::{AUTHORIZATION, CONNECTION, HOST, UPGRADE};
 
 use super::Request;
 use crate::message::{self, RequestRefusal, headers, path};
-use crate::table::traffic::Guards;
+use crate::table::policy::Guards;
 use crate::table::{Destination, Found};
 
 impl Request {

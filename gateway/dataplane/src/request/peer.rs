@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use rustls_pki_types::CertificateDer;
 
-use crate::table::traffic::Caller;
+use crate::table::policy::Caller;
 
 /// Describes the client of a connection. All requests on the connection share this information, and
 /// no HTTP header can change it.

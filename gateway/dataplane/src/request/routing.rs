@@ -141,11 +141,9 @@ fn is_access_filter(filter: &Filter) -> bool {
 }
 
 fn may_depend_on_path(policy: &Policy) -> bool {
-    policy.traffic.as_ref().is_some_and(|traffic| {
-        traffic.authenticates()
-            || traffic.cache.is_some()
-            || traffic.edits.snippets.iter().any(|snippet| snippet.has_routing_steps())
-    })
+    policy.authenticates()
+        || policy.cache.is_some()
+        || policy.edits.snippets.iter().any(|snippet| snippet.has_routing_steps())
 }
 
 /// Returns whether `route` forwards requests unchanged, and to the same backends as `other`.
@@ -166,11 +164,7 @@ fn is_stricter_route(route: &Route, other: &Route) -> bool {
     let other_has_policy = |name: &str| other.policies.iter().any(|policy| policy.name == name);
     route.backends.iter().all(|backend| backend.upstream.is_err())
         || route_and_backend_filters(route).any(is_access_filter)
-        || route
-            .policies
-            .iter()
-            .flat_map(|policy| &policy.traffic)
-            .any(|traffic| traffic.access.external.is_some())
+        || route.policies.iter().any(|policy| policy.access.external.is_some())
         || route
             .policies
             .iter()
@@ -183,12 +177,10 @@ fn is_stricter_route(route: &Route, other: &Route) -> bool {
 /// Such policies do not count.
 fn protects_backend(policy: &Policy) -> bool {
     let restricts = policy.invalid.is_some() || !policy.allow.is_empty() || !policy.deny.is_empty();
-    let hides = policy.traffic.as_ref().is_some_and(|traffic| {
-        traffic.fixed_response.is_some()
-            || !(traffic.request.is_empty()
-                && traffic.response.is_empty()
-                && traffic.edits.snippets.is_empty())
-    });
+    let hides = policy.fixed_response.is_some()
+        || policy.request.is_some()
+        || policy.response.is_some()
+        || !policy.edits.snippets.is_empty();
     restricts || hides || policy.has_limits_or_authentication()
 }
 

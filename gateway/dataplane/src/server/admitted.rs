@@ -9,7 +9,7 @@ use super::tunnel;
 use crate::filters::{self, GrantedResources, Policies};
 use crate::message::RequestRefusal;
 use crate::request::Request;
-use crate::table::traffic::Guards;
+use crate::table::policy::Guards;
 use crate::upstream::balance;
 
 /// A request that has passed its access rules and is still running, such as a WebSocket. It

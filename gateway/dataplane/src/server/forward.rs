@@ -15,7 +15,6 @@ use crate::filters::{self, Policies, cache, edit, error_page, grpc_web, mirror, 
 use crate::message::body::{Body, BodyLimits, UploadProgress};
 use crate::message::{self, RequestRefusal};
 use crate::request::Request;
-use crate::table::traffic::Traffic;
 use crate::table::{Policy, Route, Upstream};
 use crate::telemetry::consumers::ClientMetricNamePolicy;
 use crate::upstream::{UpstreamCall, balance};
@@ -76,15 +75,14 @@ pub(super) async fn forward_request(
         .iter()
         .flat_map(|backend| &backend.upstream)
         .fold(policies, Policies::with_upstream_policies);
-    if let Some((policy, fault)) = policies.most_specific_setting(|traffic| traffic.fault.as_ref())
-    {
+    if let Some((policy, fault)) = policies.most_specific_setting(|policy| policy.fault.as_ref()) {
         Box::pin(filters::fault::inject_fault(policy, fault)).await?;
     }
     // Mirror the request only now, so that mirrors get the same request as the backend, and never
     // get a rejected request.
     let body = mirror::mirror_request(&routed.route, backend_filters, request, body);
     if let Some((_, fixed)) =
-        policies.most_specific_setting(|traffic| traffic.fixed_response.as_ref())
+        policies.most_specific_setting(|policy| policy.fixed_response.as_deref())
     {
         return Box::pin(fixed.build_response(policies, request, body)).await;
     }
@@ -92,7 +90,7 @@ pub(super) async fn forward_request(
     let route_upstream = backend.upstream.as_ref().map_err(RequestRefusal::internal)?;
     let upstream = error_page::upstream_or_default_backend(&routed.route, route_upstream, request);
     let forwarder = BackendForwarder { shared, route, policies, upstream, upload };
-    let mut response = if policies.traffic_settings().any(needs_more_than_forwarding) {
+    let mut response = if policies.iter().any(|policy| needs_more_than_forwarding(policy)) {
         Box::pin(forwarder.send_request_with_transformations(exchange, body)).await?
     } else {
         forwarder.prepare_call(&exchange.request).send(body, &mut exchange.endpoint).await?
@@ -110,13 +108,14 @@ pub(super) async fn forward_request(
 
 /// Returns whether a policy needs more than just forwarding the request to the backend. This is
 /// true for a policy with templates, a cache, gRPC conversion, scale to zero or a circuit breaker.
-fn needs_more_than_forwarding(traffic: &Traffic) -> bool {
-    !(traffic.request.is_empty() && traffic.response.is_empty())
-        || traffic.cache.is_some()
-        || traffic.grpc_web
-        || traffic.transcoder.is_some()
-        || traffic.scale_to_zero.is_some()
-        || traffic.circuit_breaker.is_some()
+fn needs_more_than_forwarding(policy: &Policy) -> bool {
+    policy.request.is_some()
+        || policy.response.is_some()
+        || policy.cache.is_some()
+        || policy.grpc_web
+        || policy.transcoder.is_some()
+        || policy.scale_to_zero.is_some()
+        || policy.circuit_breaker.is_some()
 }
 
 impl BackendForwarder<'_> {
@@ -142,7 +141,7 @@ impl BackendForwarder<'_> {
     ) -> Result<Response<Body>, RequestRefusal> {
         // Requests of mesh pods do not use the cache. Otherwise one pod could get a cached response
         // that the server's access rules allow only for another pod.
-        let cache = self.policies.most_specific_setting(|traffic| traffic.cache.as_ref());
+        let cache = self.policies.most_specific_setting(|policy| policy.cache.as_ref());
         let Some((_, settings)) = cache.filter(|_| !self.policies.serve_mesh_pods()) else {
             return self.send_with_grpc_conversion(exchange, body).await;
         };
@@ -166,14 +165,14 @@ impl BackendForwarder<'_> {
     ) -> Result<Response<Body>, RequestRefusal> {
         let head = &mut exchange.request.head;
         if let Some(web) = grpc_web::GrpcWebCall::from_request(head)
-            .filter(|_| self.policies.traffic_settings().any(|traffic| traffic.grpc_web))
+            .filter(|_| self.policies.iter().any(|policy| policy.grpc_web))
         {
             let body = web.convert_request(head, body).await?;
             return Ok(web.convert_response(
                 self.send_with_wake_up_and_breaker(exchange, body, true).await?,
             ));
         }
-        match self.policies.most_specific_setting(|traffic| traffic.transcoder.as_ref()) {
+        match self.policies.most_specific_setting(|policy| policy.transcoder.as_deref()) {
             Some((_, transcoder)) if !message::is_grpc(&head.headers) => {
                 let (binding, body) = transcoder.transcode_request(head, body).await?;
                 binding
@@ -194,7 +193,7 @@ impl BackendForwarder<'_> {
     ) -> Result<Response<Body>, RequestRefusal> {
         let state = &self.shared.filters;
         let scale_to_zero =
-            self.policies.most_specific_setting(|traffic| traffic.scale_to_zero.as_ref());
+            self.policies.most_specific_setting(|policy| policy.scale_to_zero.as_ref());
         if let Some((_, settings)) = scale_to_zero {
             Box::pin(state.sleepers.wake_deployment(
                 state,
@@ -204,8 +203,7 @@ impl BackendForwarder<'_> {
             ))
             .await?;
         }
-        let breaker =
-            self.policies.most_specific_setting(|traffic| traffic.circuit_breaker.as_ref());
+        let breaker = self.policies.most_specific_setting(|policy| policy.circuit_breaker.as_ref());
         let breaker = breaker.map(|(policy, settings)| {
             let pod = self
                 .policies

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::traffic::Guards;
+use super::policy::Guards;
 use super::{Address, Backend, Endpoints, Match, Policy, Route, Routes, StreamRoute, Upstream};
 
 /// The routes and policies that the mesh proxy applies to one port of a Service or of a pod.
@@ -50,12 +50,11 @@ impl Destination {
     /// Returns `None` if requests could be handled even without these servers, for example by
     /// another route or by a policy with a fixed response.
     pub(crate) fn required_upstream(&self) -> Option<&Upstream> {
-        let mut settings = self.policies.iter().flat_map(|policy| &policy.traffic);
         let works_without_endpoints = self.routes.is_some()
-            || settings.any(|traffic| {
-                traffic.waits_for_backend()
-                    || traffic.has_fixed_response()
-                    || traffic.fault.is_some()
+            || self.policies.iter().any(|policy| {
+                policy.wait_for_backend.is_some()
+                    || policy.fixed_response.is_some()
+                    || policy.fault.is_some()
             });
         if works_without_endpoints {
             return None;

@@ -3,7 +3,7 @@
 
 use http::{HeaderName, HeaderValue, StatusCode};
 
-use super::traffic::SubrequestOptions;
+use super::policy::SubrequestOptions;
 use super::{Template, Upstream};
 
 /// One processing step that a route or a backend applies to its requests or responses.

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Dialler;
-use super::traffic::ConnectionPool;
+use super::policy::ConnectionPool;
 
 /// The load that each client puts on one backend. The key is only a hash of the client's dialler
 /// and limits, because storing the dialler would keep its pod's network namespace alive.

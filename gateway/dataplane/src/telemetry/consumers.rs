@@ -14,7 +14,7 @@ use super::metrics::{Metrics, RouteStats, STATUS_CLASSES, route_labels};
 use crate::filters::Policies;
 use crate::request::Request;
 use crate::stats::{AuthenticatedClient, Stats};
-use crate::table::traffic::Traffic;
+use crate::table::Policy;
 
 /// The request counters of one consumer (an authenticated client) on one route.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -27,18 +27,17 @@ pub struct ConsumerStats {
     pub route: RouteStats,
 }
 
-/// A policy can decide an authenticated client's public name in the metrics. These are the settings
-/// of that policy, or `None` if no policy decides the name.
+/// A policy can decide an authenticated client's public name in the metrics. This is that policy,
+/// or `None` if no policy decides the name.
 #[derive(Default)]
-pub(crate) struct ClientMetricNamePolicy(Option<Arc<Traffic>>);
+pub(crate) struct ClientMetricNamePolicy(Option<Arc<Policy>>);
 
 impl ClientMetricNamePolicy {
     pub(crate) fn from_policies(policies: Policies<'_>) -> Self {
-        let by_template = policies.most_specific_setting(|traffic| traffic.consumer.as_ref());
-        let by_key =
-            || Some(policies.most_specific_setting(|traffic| traffic.api_keys.as_ref())?.0);
+        let by_template = policies.most_specific_setting(|policy| policy.consumer.as_ref());
+        let by_key = || Some(policies.most_specific_setting(|policy| policy.api_keys.as_ref())?.0);
         let policy = by_template.map(|(policy, _)| policy).or_else(by_key);
-        Self(policy.and_then(|policy| policy.traffic.clone()))
+        Self(policy.cloned())
     }
 
     /// Returns the name of the request's client in the metrics. Returns `None` if the client is not
@@ -46,8 +45,8 @@ impl ClientMetricNamePolicy {
     pub(crate) fn consumer_of_request(&self, request: &Request) -> Option<AuthenticatedClient> {
         let user = request.user.as_ref()?;
         let (name, is_public) = match self.0.as_deref() {
-            Some(Traffic { consumer: Some(template), .. }) => (request.render(template), true),
-            Some(Traffic { api_keys: Some(keys), .. }) => (user.clone(), keys.names.contains(user)),
+            Some(Policy { consumer: Some(template), .. }) => (request.render(template), true),
+            Some(Policy { api_keys: Some(keys), .. }) => (user.clone(), keys.names.contains(user)),
             _ => (user.clone(), false),
         };
         (!name.is_empty()).then_some(AuthenticatedClient { name, is_public })

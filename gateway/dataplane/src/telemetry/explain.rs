@@ -125,7 +125,7 @@ impl Explanation {
         }
         let policies = Policies::new(&listener.policies, &route.policies);
         if let Some((policy, fixed)) =
-            policies.most_specific_setting(|traffic| traffic.fixed_response.as_ref())
+            policies.most_specific_setting(|policy| policy.fixed_response.as_ref())
         {
             return Ok(format!("{}: the fixed response of {}", fixed.status, policy.name));
         }
@@ -135,9 +135,7 @@ impl Explanation {
             self.explain_backends_and_endpoints(&route.backends, pinned, session, |backend| {
                 balance::fallback_backend(route, backend)
             });
-        if ready.is_err()
-            && policies.traffic_settings().any(|traffic| traffic.scale_to_zero.is_some())
-        {
+        if ready.is_err() && policies.iter().any(|policy| policy.scale_to_zero.is_some()) {
             return Ok("the request waits while the Deployment scales up from zero".into());
         }
         let host =

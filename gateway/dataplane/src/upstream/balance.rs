@@ -15,7 +15,7 @@ use http::request::Parts;
 use super::pool;
 use crate::message;
 use crate::table::load::PoolPermit;
-use crate::table::traffic::{Balance, Ejection};
+use crate::table::policy::{Balance, Ejection};
 use crate::table::{
     Address, Affinity, Backend, Dialler, Endpoint, EndpointHealth, EndpointSnapshot, EndpointState,
     Endpoints, Route, Template,

@@ -37,7 +37,7 @@ use crate::message::InterimResponseQueue;
 use crate::message::body::{Body, BodyError, BodyLimits, UploadProgress, earliest_deadline};
 use crate::message::{self, NoResponseReason, RequestRefusal};
 use crate::table::load::PoolPermit;
-use crate::table::traffic::ConnectionPool;
+use crate::table::policy::ConnectionPool;
 use crate::table::{Address, Dialler, Endpoint, Endpoints, Timeouts, Upstream};
 
 /// A request body is kept in memory so that a retry can send it again. This is the maximum size of

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use crate::table::per_client::PerClient;
-use crate::table::traffic::Failover;
+use crate::table::policy::Failover;
 use crate::table::{Dialler, Retry, RetryBudgetUsage};
 
 /// The default number of additional endpoints that a request tries if it cannot connect.

@@ -26,14 +26,11 @@ pub(crate) async fn connect_to_upstream(
     endpoint: &mut Option<ChosenEndpoint>,
 ) -> io::Result<OpenedStream> {
     let Upstream { name, endpoints, .. } = upstream;
-    let general_traffic = || policies.iter().flat_map(|policy| &policy.traffic);
-    let upstream_policies = general_traffic()
-        .flat_map(|traffic| &traffic.upstream_policies)
-        .filter(|(upstream_name, _)| upstream_name == name);
-    let upstream_traffic =
-        upstream_policies.flat_map(|(_, policies)| policies).flat_map(|policy| &policy.traffic);
-    let settings =
-        Vec::from_iter(upstream_traffic.chain(general_traffic()).map(|traffic| &traffic.delivery));
+    let per_upstream = policies.iter().flat_map(|policy| &policy.upstream_policies);
+    let upstream_policies = per_upstream
+        .filter(|(upstream_name, _)| upstream_name == name)
+        .flat_map(|(_, policies)| policies);
+    let settings = Vec::from_iter(upstream_policies.chain(policies).map(|policy| &policy.delivery));
     let load = settings
         .iter()
         .find_map(|delivery| Some(endpoints.loads.for_client(dialler, delivery.pool.as_ref()?)));
@@ -89,7 +86,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::table::traffic::translate;
+    use crate::table::policy::translate;
     use crate::table::{Address, Endpoint, Endpoints};
 
     #[tokio::test]

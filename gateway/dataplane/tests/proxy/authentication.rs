@@ -60,7 +60,9 @@ async fn a_filter_without_a_list_takes_all_headers_of_its_service() {
 async fn a_route_with_a_missing_secret_rejects_requests() {
     let route =
         with_policy(route("/", &[echo_backend().await]), "apiKey: {secretRef: {name: gone}}", &[]);
-    assert!(route.policies[0].invalid.as_ref().unwrap().starts_with("apiKey: Secret \"gone\""));
+    assert!(
+        route.policies[0].invalid.as_ref().unwrap().message.starts_with("apiKey: Secret \"gone\"")
+    );
     assert_eq!(Gateway::new([route]).send_request("GET /").await.status, 500);
 }
 
@@ -185,7 +187,7 @@ async fn an_external_service_behind_its_own_route_is_asked_only_a_few_times() {
 
 #[tokio::test]
 async fn the_return_url_of_a_login_can_use_the_format_of_ingress_nginx() {
-    let options = traffic::SubrequestOptions {
+    let options = policy::SubrequestOptions {
         escapes_only_target: true,
         redirect_parameter: Some("to".into()),
         ..Default::default()
@@ -195,7 +197,7 @@ async fn the_return_url_of_a_login_can_use_the_format_of_ingress_nginx() {
         "user",
         options,
     );
-    let external = policy.traffic_mut().access.external.as_mut().unwrap();
+    let external = policy.access.external.as_mut().unwrap();
     external.signin = Template::parse("https://sso.test/").ok();
     let policies = vec![Arc::new(policy)];
     let gateway = Gateway::new([Route { policies, ..route("/", &[echo_backend().await]) }]);
@@ -217,8 +219,7 @@ async fn any_one_method_may_suffice() {
         let service = scripted_backend(&format!("HTTP/1.0 {reply}\r\n\r\n"), false).await;
         let mut policy = external_auth_policy(service, "user", Default::default());
         policy.basic_auth = Some(BasicAuth::from_htpasswd("", "ann:{PLAIN}secret").unwrap().0);
-        policy.traffic_mut().access.satisfy_any.get_or_insert_default().allow =
-            vec![allowed.parse().unwrap()];
+        policy.access.satisfy_any.get_or_insert_default().allow = vec![allowed.parse().unwrap()];
         gateway.replace_table(http_protocol([Route {
             policies: vec![Arc::new(policy)],
             ..route("/", &[echo])
@@ -237,8 +238,8 @@ async fn any_one_method_may_suffice() {
 #[tokio::test]
 async fn answers_are_reused_for_the_same_key_and_credentials() {
     let key = Text::parse("$cookie_a$cookie_b$http_api_key").unwrap();
-    let cache = Some(traffic::AuthCache::new(key, vec![(None, Duration::MAX)]));
-    let options = traffic::SubrequestOptions { cache, ..Default::default() };
+    let cache = Some(policy::AuthCache::new(key, vec![(None, Duration::MAX)]));
+    let options = policy::SubrequestOptions { cache, ..Default::default() };
     let policies = vec![Arc::new(external_auth_policy(echo_backend().await, "count", options))];
     let gateway = Gateway::new([Route { policies, ..route("/", &[echo_backend().await]) }]);
     for (headers, count) in [
@@ -265,7 +266,7 @@ async fn answers_are_reused_for_the_same_key_and_credentials() {
 async fn headers_for_the_service_have_the_variables_of_snippets() {
     let text = Text::parse("$server_protocol $ssl_client_verify $cookie_a").unwrap();
     let headers = vec![("about".parse().unwrap(), text)];
-    let options = traffic::SubrequestOptions { headers, ..Default::default() };
+    let options = policy::SubrequestOptions { headers, ..Default::default() };
     let policies = vec![Arc::new(external_auth_policy(echo_backend().await, "got-about", options))];
     let gateway = Gateway::new([Route { policies, ..route("/", &[echo_backend().await]) }]);
     let answer = gateway.send_request("GET /\ncookie: a=1\nssl-client-verify: SUCCESS").await;
@@ -275,12 +276,12 @@ async fn headers_for_the_service_have_the_variables_of_snippets() {
 #[tokio::test]
 async fn the_service_judges_the_original_url_with_the_edited_headers() {
     let key = Text::parse("$http_token").unwrap();
-    let cache = Some(traffic::AuthCache::new(key, vec![(None, Duration::MAX)]));
-    let options = traffic::SubrequestOptions { cache, ..Default::default() };
+    let cache = Some(policy::AuthCache::new(key, vec![(None, Duration::MAX)]));
+    let options = policy::SubrequestOptions { cache, ..Default::default() };
     let mut policy = external_auth_policy(echo_backend().await, "got-x-original-url", options);
     let text = "more_set_input_headers 'Token: $arg_t'; rewrite ^/admin(.*) $1 break;";
     let snippet = Compiler::default().compile_text(text, Context::Location);
-    policy.traffic_mut().edits.snippets.push(snippet.into());
+    policy.edits.snippets.push(snippet.into());
     let policies = vec![Arc::new(policy)];
     let gateway = Gateway::new([Route { policies, ..route("/", &[echo_backend().await]) }]);
     for target in ["/admin/a?t=1", "/admin/a"] {
@@ -294,7 +295,7 @@ async fn the_service_judges_the_original_url_with_the_edited_headers() {
 fn external_auth_policy(
     service: SocketAddr,
     header: &str,
-    options: traffic::SubrequestOptions,
+    options: policy::SubrequestOptions,
 ) -> Policy {
     let service = ExternalAuth {
         upstream: Upstream { name: "login".into(), ..upstream(&[service]) },
@@ -305,7 +306,7 @@ fn external_auth_policy(
         options,
     };
     let mut policy = Policy::default();
-    policy.traffic_mut().access.external = Some(Box::new(service));
+    policy.access.external = Some(Box::new(service));
     policy
 }
 

@@ -4,8 +4,8 @@
 //! that client.
 
 use rcgen::{CertificateParams, CertifiedIssuer, DistinguishedName, DnType, KeyPair};
+use skiff_gateway_dataplane::table::policy::ClientCertificate;
 use skiff_gateway_dataplane::table::snippet::{Compiler, Context};
-use skiff_gateway_dataplane::table::traffic::ClientCertificate;
 
 use crate::harness::*;
 
@@ -67,7 +67,7 @@ async fn the_route_judges_a_client_certificate() {
         let mut route = route_with_certificate_check(check, echo);
         if setting.contains("return") {
             let snippet = Compiler::default().compile_text(setting, Context::Location);
-            Arc::make_mut(&mut route.policies[0]).traffic_mut().edits.snippets.push(snippet.into());
+            Arc::make_mut(&mut route.policies[0]).edits.snippets.push(snippet.into());
         }
         let address =
             inner.replace_table(https_protocol(issue_certificate("shop", &[&root]), route));
@@ -182,7 +182,9 @@ fn https_protocol(certificate: Certificate, route: Route) -> Protocol {
 }
 
 fn route_with_certificate_check(check: ClientCertificate, backend: SocketAddr) -> Route {
-    with_traffic(route("/", &[backend]), |traffic| traffic.access.client_certificate = Some(check))
+    with_edited_policy(route("/", &[backend]), |policy| {
+        policy.access.client_certificate = Some(check)
+    })
 }
 
 fn check_for_issuer(issuer: &Authority) -> ClientCertificate {

@@ -1,13 +1,13 @@
 //! Tests how requests are delivered to a backend: buffering, timeouts, diallers, the ejection of
 //! endpoints, and waking a Deployment that was scaled to zero.
 
-use skiff_gateway_dataplane::table::traffic::Delivery;
+use skiff_gateway_dataplane::table::policy::Delivery;
 use tokio::net::TcpSocket;
 
 use crate::harness::*;
 
 fn with_delivery(route: Route, edit: impl FnOnce(&mut Delivery)) -> Route {
-    with_traffic(route, |traffic| edit(&mut traffic.delivery))
+    with_edited_policy(route, |policy| edit(&mut policy.delivery))
 }
 
 #[tokio::test]

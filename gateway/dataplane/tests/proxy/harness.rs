@@ -146,14 +146,14 @@ pub(crate) fn with_policy(route: Route, spec: &str, data: &[(&str, &[u8])]) -> R
             .then(|| data.iter().map(|&(key, value)| (key.into(), value.into())).collect())
     };
     let policy =
-        traffic::translate("default", "policy", &serde_yaml::from_str(spec).unwrap(), &read);
+        policy::translate("default", "policy", &serde_yaml::from_str(spec).unwrap(), &read);
     Route { policies: vec![Arc::new(policy)], ..route }
 }
 
-/// Gives the route one policy, whose traffic settings the function `edit` fills in.
-pub(crate) fn with_traffic(route: Route, edit: impl FnOnce(&mut traffic::Traffic)) -> Route {
+/// Gives the route one policy, whose settings the function `edit` fills in.
+pub(crate) fn with_edited_policy(route: Route, edit: impl FnOnce(&mut Policy)) -> Route {
     let mut policy = Policy::default();
-    edit(policy.traffic_mut());
+    edit(&mut policy);
     Route { policies: vec![Arc::new(policy)], ..route }
 }
 

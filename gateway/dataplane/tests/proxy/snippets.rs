@@ -1,12 +1,12 @@
 //! Tests nginx configuration snippets, custom error pages and the mirroring of requests.
 
+use skiff_gateway_dataplane::table::policy::{Edits, Mirror};
 use skiff_gateway_dataplane::table::snippet::{Compiler, Context, Text};
-use skiff_gateway_dataplane::table::traffic::{Edits, Mirror};
 
 use crate::harness::*;
 
 fn route_with_edits(route: Route, edit: impl FnOnce(&mut Edits)) -> Route {
-    with_traffic(route, |traffic| edit(&mut traffic.edits))
+    with_edited_policy(route, |policy| edit(&mut policy.edits))
 }
 
 /// Sends the request, and describes the response in the same format as `expected`, so that the
@@ -203,11 +203,9 @@ async fn a_mirror_has_its_own_url() {
 async fn an_error_page_needs_the_client_certificate() {
     let up = [echo_backend().await];
     let mut policy = Policy::default();
-    let settings = policy.traffic_mut();
-    settings.access.client_certificate =
-        Some(traffic::ClientCertificate::new(Authorities::default()));
-    settings.edits.default_backend = Some(upstream(&up));
-    settings.edits.error_statuses = vec![http::StatusCode::BAD_REQUEST];
+    policy.access.client_certificate = Some(policy::ClientCertificate::new(Authorities::default()));
+    policy.edits.default_backend = Some(upstream(&up));
+    policy.edits.error_statuses = vec![http::StatusCode::BAD_REQUEST];
     let gateway = Gateway::new([Route { policies: vec![Arc::new(policy)], ..route("/", &up) }]);
     assert_eq!(gateway.send_request("GET /").await.status, 400);
 }

@@ -23,7 +23,7 @@ fn gateway_with_listener_policy(
 fn gateway_with_route_policy(serves_pods: bool, spec: &str, backend: SocketAddr) -> Gateway {
     let mut route = with_policy(route("/", &[backend]), spec, &[]);
     let mut defaults = Policy::default();
-    defaults.traffic_mut().delivery.serves_pods = serves_pods;
+    defaults.delivery.serves_pods = serves_pods;
     route.policies.push(defaults.into());
     Gateway::new([route])
 }

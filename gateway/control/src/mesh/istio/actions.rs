@@ -95,9 +95,9 @@ pub(super) fn plan_fault_and_direct_response_policy(
     });
     let fault = rule.get("fault").map(to_traffic_policy_fault_injection).transpose()?;
     let mut policy = compile_policy_spec(name, json!({"fault": fault, "fixedResponse": response}));
-    policy.traffic_mut().delivery.shadows_host = true;
+    policy.delivery.shadows_host = true;
     match policy.invalid.take() {
-        Some(error) => Err(error.into()),
+        Some(error) => Err(error),
         None => Ok(Some(policy)),
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use skiff_api::mesh::ISTIO_ROOT_NAMESPACE;
 use skiff_gateway_dataplane::table::Policy;
-use skiff_gateway_dataplane::table::traffic::MutualTls;
+use skiff_gateway_dataplane::table::policy::MutualTls;
 use skiff_mesh_identity::directory::Workload;
 
 use super::fields::WarningCollector;
@@ -58,7 +58,7 @@ pub(super) fn plan_peer_authentication(
         ports = BTreeMap::new();
     }
     let mut strict = Policy { name: key.to_string(), ..Policy::default() };
-    strict.traffic_mut().access.mutual_tls = Some(MutualTls::Strict);
+    strict.access.mutual_tls = Some(MutualTls::Strict);
     MutualTlsModes {
         namespace: key.namespace.clone(),
         selector,

@@ -5,7 +5,7 @@
 
 use serde_json::Value;
 use skiff_gateway_dataplane::table::Policy;
-use skiff_gateway_dataplane::table::traffic::{Attribute, Authorization, Rule};
+use skiff_gateway_dataplane::table::policy::{Attribute, Authorization, Rule};
 
 use super::fields::WarningCollector;
 use super::targets::AccessPolicyForSelectedPods;
@@ -61,7 +61,7 @@ pub(super) fn plan_authorization_policy(
         .collect();
 
     let mut policy = Policy::default();
-    policy.traffic_mut().access.authorization = Some(match allows {
+    policy.access.authorization = Some(match allows {
         true => Authorization { deny: Vec::new(), allow: Some(rules) },
         false => Authorization { deny: rules, allow: None },
     });

@@ -155,7 +155,7 @@ fn report_policy_problems(policy: &Value, path: &str, report: &mut WarningCollec
         );
     }
     if let Some(error) = compile_traffic_policy(String::new(), policy).invalid {
-        report.add_invalid_field(path, &error, "calls to this destination fail");
+        report.add_invalid_field(path, &error.message, "calls to this destination fail");
     }
     for (index, port) in policy["portLevelSettings"].list().iter().enumerate() {
         report_policy_problems(port, &format!("{path}.portLevelSettings[{index}]"), report);
@@ -179,7 +179,7 @@ fn compile_traffic_policy(name: String, settings: &Value) -> Policy {
         "outlierDetection": settings.get("outlierDetection").and_then(convert_outlier_detection),
     });
     let mut policy = compile_policy_spec(name, spec);
-    let delivery = &mut policy.traffic_mut().delivery;
+    let delivery = &mut policy.delivery;
     delivery.connect_timeout = parse_duration(&tcp["connectTimeout"]);
     delivery.retry_budget_percent = settings
         .get("retryBudget")
@@ -187,7 +187,7 @@ fn compile_traffic_policy(name: String, settings: &Value) -> Policy {
     // The mesh does not support the TLS modes `SIMPLE` and `MUTUAL`, so make the policy invalid. If
     // `tls.mode` were ignored, the mesh would send plain text where the user wants encryption.
     if let mode @ ("SIMPLE" | "MUTUAL") = settings["tls"]["mode"].text() {
-        policy.invalid = Some(format!("tls.mode {mode} is not supported, only ISTIO_MUTUAL"));
+        policy.invalid = Some(invalid!("tls.mode {mode} is not supported, only ISTIO_MUTUAL"));
     }
     policy
 }

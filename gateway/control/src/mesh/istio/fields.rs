@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use skiff_api::mesh::ISTIO_ROOT_NAMESPACE;
 use skiff_gateway_dataplane::table::Policy;
-use skiff_gateway_dataplane::table::traffic::translate;
+use skiff_gateway_dataplane::table::policy::translate;
 
 use super::definitions::unknown_fields;
 use crate::json::Json as _;

@@ -11,7 +11,7 @@ use skiff_api::mesh::ISTIO_ROOT_NAMESPACE;
 use skiff_api::mesh::policy::selects_istio_gateway;
 use skiff_api::messages::DOES_NOT_EXIST;
 use skiff_gateway_dataplane::table::Policy;
-use skiff_gateway_dataplane::table::traffic::{Attribute, Authorization, Rule};
+use skiff_gateway_dataplane::table::policy::{Attribute, Authorization, Rule};
 use skiff_mesh_identity::directory::Workload;
 
 use super::fields::WarningCollector;
@@ -92,7 +92,7 @@ impl AccessPolicyForSelectedPods {
 fn deny_policy(clients: Option<Rule>) -> Policy {
     let mut policy = Policy::default();
     let deny = vec![Rule::All(Vec::from_iter(clients))];
-    policy.traffic_mut().access.authorization = Some(Authorization { deny, allow: None });
+    policy.access.authorization = Some(Authorization { deny, allow: None });
     policy
 }
 

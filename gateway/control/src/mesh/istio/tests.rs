@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::request::Parts;
 use serde_json::json;
-use skiff_gateway_dataplane::table::traffic::{Balance, Caller, Guards};
+use skiff_gateway_dataplane::table::policy::{Balance, Caller, Guards};
 use skiff_gateway_dataplane::table::{Filter, Route};
 
 use super::{definitions, fields, is_own};
@@ -213,7 +213,7 @@ fn a_subset_and_a_port_override_the_general_policy() {
         let policy = super::ServiceDestinationRules(vec![(&key, &rule)])
             .policy_for_subset(port, subset)
             .unwrap();
-        let delivery = &policy.traffic.as_ref().unwrap().delivery;
+        let delivery = &policy.delivery;
         assert_eq!(delivery.balance, Some(balance));
         assert_eq!(
             delivery.ejection.as_ref().map(|ejection| ejection.consecutive_failures),
@@ -331,7 +331,7 @@ fn issuers_add_up_and_fail_closed() {
     }
     let server = lesson.0.put_member_pod("a/v1", "10.0.0.1", "");
     let [joined] = &lesson.0.table().guards(&server, 8080)[..] else { panic!("one guard") };
-    assert_eq!(joined.traffic.as_ref().unwrap().access.issuers.len(), 2);
+    assert_eq!(joined.access.issuers.len(), 2);
 }
 
 #[test]

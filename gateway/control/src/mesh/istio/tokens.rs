@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_gateway_dataplane::table::traffic::translate;
+use skiff_gateway_dataplane::table::policy::translate;
 use skiff_gateway_dataplane::table::{ConfigResult, Policy};
 
 use super::fields::WarningCollector;
@@ -44,7 +44,7 @@ pub(super) fn plan_request_authentication(
         }));
     }
     let mut policy = Policy::default();
-    policy.traffic_mut().access.issuers = issuers;
+    policy.access.issuers = issuers;
     AccessPolicyForSelectedPods::new(
         reader,
         last_selectors,
@@ -62,7 +62,7 @@ pub(super) fn merge_token_issuers(mut policies: Vec<Arc<Policy>>) -> Vec<Arc<Pol
             Vec::from_iter(policies.extract_if(.., |policy| !token_issuers_of(policy).is_empty()));
         let name = Vec::from_iter(parts.iter().map(|part| &*part.name)).join(", ");
         let mut joined = Policy { name, ..Policy::default() };
-        joined.traffic_mut().access.issuers =
+        joined.access.issuers =
             parts.iter().flat_map(|part| token_issuers_of(part)).cloned().collect();
         policies.push(Arc::new(joined));
     }
@@ -70,7 +70,7 @@ pub(super) fn merge_token_issuers(mut policies: Vec<Arc<Policy>>) -> Vec<Arc<Pol
 }
 
 fn token_issuers_of(policy: &Policy) -> &[Policy] {
-    policy.traffic.as_ref().map_or(&[], |traffic| &traffic.access.issuers)
+    &policy.access.issuers
 }
 
 fn translate_jwt_rule(
@@ -86,7 +86,7 @@ fn translate_jwt_rule(
     }
     let keys = |_: &str, _: &str| Some([("jwks.json".into(), rule["jwks"].text().into())].into());
     let mut policy = translate(&reader.subject.namespace, "", &json!({"jwt": jwt}), &keys);
-    for server in policy.traffic.iter().flat_map(|traffic| traffic.servers()) {
+    for server in policy.servers() {
         isolation.add_address_check(reader, server, None, Purpose::Authentication)?;
     }
     match policy.invalid.take() {
@@ -94,6 +94,6 @@ fn translate_jwt_rule(
         Some(_) if rule["jwks"].is_string() => {
             Err("jwks is not a JSON Web Key Set with a usable key".into())
         }
-        Some(error) => Err(error.into()),
+        Some(error) => Err(error),
     }
 }

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use crate::message::body::Body;
 use crate::message::{self, truncated_sha256};
 use crate::request::Request;
-use crate::table::traffic::CacheSettings;
+use crate::table::policy::CacheSettings;
 
 const GENERATION_BYTES: usize = 32 << 20;
 const MAX_VARIANTS: usize = 16;

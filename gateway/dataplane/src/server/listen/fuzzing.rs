@@ -118,7 +118,7 @@ fn fuzz_request_lines(input: &[u8]) -> Option<()> {
 /// Checks that a path cannot reach `/admin` if it is routed to `/`. This must be true for two kinds
 /// of backend: one takes the path literally, and the other decodes and normalizes it.
 fn fuzz_path_routing(input: &[u8]) -> Option<()> {
-    let guard = Policy { name: "guard".into(), invalid: Some(String::new()), ..Policy::default() };
+    let guard = Policy { name: "guard".into(), invalid: Some("".into()), ..Policy::default() };
     let listener = listener_with_routes([("/", Policy::default()), ("/admin", guard)]);
     let mut request = normalized_get_request(input)?;
     request
@@ -181,7 +181,7 @@ fn fuzz_snippet(input: &[u8]) -> Option<()> {
     let mut compiler = Compiler::default();
     let mut policy = Policy::default();
     for context in [Context::Server, Context::Location] {
-        policy.traffic_mut().edits.snippets.push(Arc::new(compiler.compile_text(text, context)));
+        policy.edits.snippets.push(Arc::new(compiler.compile_text(text, context)));
     }
     let request = &mut normalized_get_request(target.as_bytes())?;
     request.find_route_and_run_nginx_snippets(&listener_with_routes([("/", policy)])).ok()?;

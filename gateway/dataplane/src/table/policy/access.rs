@@ -8,7 +8,7 @@ use std::time::Duration;
 use http::{HeaderName, Method, StatusCode};
 use ipnet::IpNet;
 
-use super::{Authorization, MutualTls, Traffic};
+use super::{Authorization, MutualTls};
 use crate::table::snippet::Text;
 use crate::table::template::TemplateVariable;
 use crate::table::{Authorities, ExternalAuth, Pattern, Policy, Route, Template, Upstream};
@@ -109,7 +109,7 @@ pub(crate) struct JwksSource {
     pub(crate) id: u128,
 }
 
-impl Traffic {
+impl Policy {
     /// Returns whether clients need an API key, a token, a certificate or a login at an external
     /// service.
     pub fn authenticates(&self) -> bool {
@@ -125,8 +125,7 @@ impl Route {
     /// Returns whether the route's external authentication needs the values of nginx variables. It
     /// may need them for the key of its response cache, or for the headers that it sends.
     pub(crate) fn auth_needs_snippet_variables(&self) -> bool {
-        let settings = self.policies.iter().flat_map(|policy| &policy.traffic);
-        settings.flat_map(|traffic| &traffic.access.external).any(|external| {
+        self.policies.iter().flat_map(|policy| &policy.access.external).any(|external| {
             let SubrequestOptions { cache, headers, .. } = &external.options;
             cache.is_some() || headers.iter().any(|(_, text)| !text.0.is_literal())
         })

@@ -1,102 +1,12 @@
-//! Policies, which control access to a route and limit its requests. They are built from
-//! annotations or from a TrafficPolicy.
+//! The credentials that a policy accepts: passwords, API keys and JSON Web Tokens.
 
-use std::collections::HashSet;
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::{HashMap, HashSet};
 
-use ipnet::{AddrParseError, IpNet};
+use http::HeaderName;
 
-use super::traffic::Traffic;
-use super::{ConfigError, ConfigResult, Template, invalid};
-
-/// The access rules, limits and other settings that one object, such as an Ingress or a
-/// TrafficPolicy, defines.
-#[derive(Clone, Default)]
-pub struct Policy {
-    /// The object's kind and name, such as `Ingress default/shop`. Counters are stored under this
-    /// name, so they are kept when the routing table is replaced.
-    pub name: String,
-    /// The reason why the policy cannot be enforced. If this is set, every request gets status 500.
-    pub invalid: Option<String>,
-    /// The address ranges of the allowed clients. If the list is not empty, all other clients get
-    /// status 403.
-    pub allow: Vec<IpNet>,
-    /// The address ranges of the clients that are rejected with status 403.
-    pub deny: Vec<IpNet>,
-    /// The maximum size of a request body. A request with a larger body gets status 413.
-    pub max_body_bytes: Option<u64>,
-    /// The rate limits. Requests are counted across all gateways of the cluster.
-    pub rate_limits: Vec<RateLimit>,
-    /// The maximum number of requests that one client address may have open at the same time. Each
-    /// gateway process keeps its own count.
-    pub max_concurrent_per_client: Option<u32>,
-    /// Clients that are exempt from rate and concurrency limits.
-    pub unlimited: Vec<IpNet>,
-    /// The HTTP status for a request that exceeds a rate or concurrency limit. The default is 429.
-    pub limit_status: Option<http::StatusCode>,
-    /// HTTP basic authentication.
-    pub basic_auth: Option<BasicAuth>,
-    /// The policy's advanced settings, such as JWT authentication, caching and retries.
-    pub traffic: Option<Arc<Traffic>>,
-}
-
-impl Policy {
-    /// Returns the policy's `traffic` settings for modification, and creates them if they are
-    /// missing. Use this only while the policy is being built.
-    ///
-    /// # Panics
-    /// Panics if a clone of the policy shares these settings.
-    pub fn traffic_mut(&mut self) -> &mut Traffic {
-        Arc::get_mut(self.traffic.get_or_insert_default()).expect("the policy is not shared yet")
-    }
-
-    /// Wraps `policies` in one policy for a route. The wrapped policies apply only to the route's
-    /// requests for one backend, whose `Upstream::name` is `name`. Their access rules have no
-    /// effect.
-    ///
-    /// If settings conflict, the route's own policies win. The wrapped policies come second, and
-    /// the listener's policies come last.
-    pub fn for_upstream(name: &str, policies: Vec<Arc<Self>>) -> Arc<Self> {
-        let mut wrapper = Self { name: format!("policies of {name}"), ..Self::default() };
-        wrapper.traffic_mut().upstream_policies = Some((name.to_owned(), policies));
-        Arc::new(wrapper)
-    }
-
-    /// Returns whether the policy has an access rule that can reject a client, such as a password
-    /// check. Rate, concurrency and size limits do not count as access rules.
-    pub(super) fn restricts_access(&self) -> bool {
-        self.invalid.is_some()
-            || self.basic_auth.is_some()
-            || !(self.allow.is_empty() && self.deny.is_empty())
-            || self.traffic.as_deref().is_some_and(|traffic| {
-                traffic
-                    .fixed_response
-                    .as_ref()
-                    .is_some_and(|response| !response.status.is_success())
-                    || traffic.authenticates()
-                    || traffic.access.authorization.is_some()
-                    || traffic.edits.may_refuse()
-            })
-    }
-}
-
-/// A rate limit. The template in the field `key` groups the requests, for example by client
-/// address. Each group is counted separately.
-#[derive(Clone, Debug)]
-pub struct RateLimit {
-    /// The number of requests that are allowed in each period.
-    pub requests: u32,
-    /// The length of one counting period.
-    pub per: Duration,
-    /// The size of a token bucket, which refills at a steady rate. If this is `None`, requests are
-    /// counted in fixed time windows instead.
-    pub burst: Option<u32>,
-    /// The template whose value selects the counter, such as `$remote_addr`. With an empty
-    /// template, all requests share one counter.
-    pub key: Template,
-}
+use super::JwksSource;
+use super::jwt_keys::VerificationKey;
+use crate::table::{ConfigError, ConfigResult, invalid};
 
 /// Users for HTTP basic authentication.
 #[derive(Clone, Debug)]
@@ -105,6 +15,39 @@ pub struct BasicAuth {
     pub realm: String,
     /// The name and the password hash of each user.
     pub users: Vec<(String, String)>,
+}
+
+/// The accepted API keys, and the places in a request where a key may be.
+pub struct ApiKeyAuthSettings {
+    pub(crate) header: HeaderName,
+    pub(crate) parameter: Option<String>,
+    /// The name of each API key, by the digest of the key. Digests are looked up instead of keys,
+    /// so that the time of a lookup reveals nothing about a key.
+    pub(crate) names_by_digest: HashMap<u128, String>,
+    pub(crate) names: HashSet<String>,
+}
+
+/// The keys that may sign a token, and the claims that the token must have.
+pub struct JwtSettings {
+    pub(crate) keys: JwtKeys,
+    pub(crate) issuer: Option<String>,
+    pub(crate) audiences: Vec<String>,
+    pub(crate) cookie: Option<String>,
+    pub(crate) required: Vec<ClaimRequirement>,
+}
+
+pub(crate) enum JwtKeys {
+    Fixed(Vec<VerificationKey>),
+    Url(JwksSource),
+}
+
+/// Requires that a claim of the token has one of the listed values.
+pub(crate) struct ClaimRequirement {
+    pub(crate) claim: String,
+    pub(crate) values: Vec<String>,
+    /// The token's claim is checked only for requests with one of these HTTP methods. An empty list
+    /// means all methods.
+    pub(crate) methods: Vec<String>,
 }
 
 impl BasicAuth {
@@ -139,12 +82,6 @@ impl BasicAuth {
             _ => Ok((Self { realm: realm.to_owned(), users }, skipped)),
         }
     }
-}
-
-/// Parses a CIDR range. A single IP address is parsed as a range that contains only that address.
-pub fn parse_range(text: &str) -> Result<IpNet, AddrParseError> {
-    let address = text.parse::<IpAddr>().map(IpNet::from);
-    address.or_else(|_| skiff_util::ip::range_without_leading_zeros(text).parse())
 }
 
 /// Rejects a password hash if its algorithm is unknown. Also rejects a hash that is so slow to

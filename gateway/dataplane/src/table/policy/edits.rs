@@ -71,6 +71,6 @@ impl Edits {
 
 impl Route {
     pub(crate) fn edits_from_policies(&self) -> impl Iterator<Item = &Edits> {
-        self.policies.iter().filter_map(|policy| Some(&policy.traffic.as_ref()?.edits))
+        self.policies.iter().map(|policy| &policy.edits)
     }
 }

@@ -11,16 +11,19 @@ use crate::table::ConfigResult;
 
 /// The faults that a policy injects. The delay and the abort choose the affected requests
 /// independently of each other.
-pub(crate) struct FaultInjection {
+#[derive(Clone)]
+pub struct FaultInjection {
     pub(crate) delay: Option<InjectedDelay>,
     pub(crate) abort: Option<InjectedErrorResponse>,
 }
 
+#[derive(Clone)]
 pub(crate) struct InjectedDelay {
     pub(crate) duration: Duration,
     pub(crate) percent: f64,
 }
 
+#[derive(Clone)]
 pub(crate) struct InjectedErrorResponse {
     pub(crate) status: StatusCode,
     /// The status code for gRPC clients. If it is `None`, the code is derived from the HTTP status.

@@ -16,7 +16,7 @@ use crate::table::{ConfigResult, Pattern, invalid};
 const MAX_FIELD_DEPTH: usize = 16;
 
 /// The mappings from REST requests to gRPC methods for all methods in a protobuf descriptor set.
-pub(crate) struct Transcoder(pub(crate) Vec<RestToGrpcMapping>);
+pub struct Transcoder(pub(crate) Vec<RestToGrpcMapping>);
 
 impl Transcoder {
     /// Creates the mappings from REST requests to the gRPC methods of the listed `services`. If the

@@ -1,9 +1,12 @@
-//! The settings of a TrafficPolicy in parsed and compiled form. The module `filters` enforces them.
+//! Policies, which control access to a route, limit and edit its requests, and choose how they reach
+//! a backend. They are built from annotations, from Istio's kinds, or from a TrafficPolicy. The
+//! module `filters` enforces them.
 
 mod translate;
 
 mod access;
 mod authorization;
+mod credentials;
 mod delivery;
 mod edits;
 mod fault;
@@ -15,7 +18,7 @@ mod transform;
 pub(crate) mod grpc_binding;
 pub(crate) mod jwt_keys;
 
-use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,116 +26,145 @@ pub use access::*;
 pub use authorization::*;
 pub(crate) use body_template::BodyTemplate;
 pub use compression::Compression;
+pub use credentials::{ApiKeyAuthSettings, BasicAuth, JwtSettings};
+pub(crate) use credentials::{ClaimRequirement, JwtKeys};
 pub use delivery::*;
 pub use edits::*;
-pub(crate) use fault::FaultInjection;
-use grpc_binding::Transcoder;
-use http::HeaderName;
-use jwt_keys::VerificationKey;
-pub(crate) use transform::{FixedResponse, MessageTransform};
-pub use translate::{Read, translate, translate_with_error};
+pub use fault::FaultInjection;
+pub use grpc_binding::Transcoder;
+use ipnet::{AddrParseError, IpNet};
+pub use transform::{FixedResponse, MessageTransform};
+pub use translate::{Read, translate};
 
-use super::{Policy, Retry, Template, Upstream};
+use super::{ConfigError, Retry, Template, Upstream};
 
-/// The advanced settings of a [`Policy`], such as JWT authentication, caching and retries. The
-/// annotations of an Ingress can set only the public fields.
+/// The access rules, limits and other settings that one object, such as an Ingress or a
+/// TrafficPolicy, defines.
 ///
-/// Add new policy settings to this struct, not to `Policy` or `Route`. Other crates build those
-/// types with struct literals, so a new field there would break these crates.
-#[derive(Default)]
-pub struct Traffic {
-    /// The settings for authentication and authorization.
+/// Large settings that few policies have are behind an `Arc`, because every Ingress has policies of
+/// its own.
+#[derive(Clone, Default)]
+pub struct Policy {
+    /// The object's kind and name, such as `Ingress default/shop`. Counters are stored under this
+    /// name, so they are kept when the routing table is replaced.
+    pub name: String,
+    /// The reason why the policy cannot be enforced. If this is set, every request gets status 500.
+    pub invalid: Option<ConfigError>,
+    /// The address ranges of the allowed clients. If the list is not empty, all other clients get
+    /// status 403.
+    pub allow: Vec<IpNet>,
+    /// The address ranges of the clients that are rejected with status 403.
+    pub deny: Vec<IpNet>,
+    /// The maximum size of a request body. A request with a larger body gets status 413.
+    pub max_body_bytes: Option<u64>,
+    /// The rate limits. Requests are counted across all gateways of the cluster.
+    pub rate_limits: Vec<RateLimit>,
+    /// The maximum number of requests that one client address may have open at the same time. Each
+    /// gateway process keeps its own count.
+    pub max_concurrent_per_client: Option<u32>,
+    /// Clients that are exempt from rate and concurrency limits.
+    pub unlimited: Vec<IpNet>,
+    /// The HTTP status for a request that exceeds a rate or concurrency limit. The default is 429.
+    pub limit_status: Option<http::StatusCode>,
+    /// HTTP basic authentication.
+    pub basic_auth: Option<BasicAuth>,
+    /// Authentication by an API key.
+    pub api_keys: Option<Arc<ApiKeyAuthSettings>>,
+    /// Authentication by a JSON Web Token, which every request must have.
+    pub jwt: Option<Arc<JwtSettings>>,
+    /// The other methods of authentication, and the mesh's authorization rules.
     pub access: Access,
-    /// The settings that edit requests and responses.
+    /// The template that names an authenticated client in the metrics.
+    pub consumer: Option<Template>,
+    /// The edits of requests and responses that the annotations of an Ingress configure.
     pub edits: Edits,
+    /// The templates that rewrite each request.
+    pub request: Option<Arc<MessageTransform>>,
+    /// The templates that rewrite each response.
+    pub response: Option<Arc<MessageTransform>>,
+    /// The response that the proxy sends itself, instead of calling a backend.
+    pub fixed_response: Option<Arc<FixedResponse>>,
+    /// The compression of responses. It takes precedence over [`Edits::compression`].
+    pub compression: Option<Arc<Compression>>,
+    /// The caching of responses.
+    pub cache: Option<CacheSettings>,
+    /// Whether gRPC-Web calls are converted to gRPC.
+    pub grpc_web: bool,
+    /// The conversion of REST requests to gRPC calls.
+    pub transcoder: Option<Arc<Transcoder>>,
     /// The settings for sending requests to a backend, such as load balancing and timeouts.
     pub delivery: Delivery,
-    /// A digest of two things: the TrafficPolicy's spec without `targetRefs`, and the data of the
-    /// Secrets and ConfigMaps that the spec refers to.
-    pub(crate) digest: u128,
-    pub(crate) api_keys: Option<ApiKeyAuthSettings>,
-    pub(crate) jwt: Option<JwtSettings>,
-    pub(crate) request: MessageTransform,
-    pub(crate) response: MessageTransform,
-    pub(crate) fixed_response: Option<FixedResponse>,
-    pub(crate) compression: Option<Arc<Compression>>,
-    pub(crate) consumer: Option<Template>,
-    pub(crate) cache: Option<CacheSettings>,
-    pub(crate) grpc_web: bool,
-    pub(crate) transcoder: Option<Transcoder>,
-    pub(crate) scale_to_zero: Option<ScaleToZeroSettings>,
-    pub(crate) circuit_breaker: Option<CircuitBreaker>,
-    pub(crate) retry: Option<Retry>,
-    pub(crate) wait_for_backend: Option<Duration>,
-    pub(crate) fault: Option<FaultInjection>,
+    /// The settings for retrying a failed request. They apply only if the route has none.
+    pub retry: Option<Retry>,
+    /// The circuit breaker that protects each backend.
+    pub circuit_breaker: Option<CircuitBreaker>,
+    /// How long a request waits for an endpoint if the backend has none.
+    pub wait_for_backend: Option<Duration>,
+    /// The Deployment to scale to zero while it gets no requests.
+    pub scale_to_zero: Option<ScaleToZeroSettings>,
+    /// The delays and errors that are injected on purpose.
+    pub fault: Option<FaultInjection>,
     /// The name of one backend, such as `default/shop:80`, and the policies that apply only to
     /// requests for that backend. See [`Policy::for_upstream`].
-    pub(crate) upstream_policies: Option<(String, Vec<Arc<Policy>>)>,
+    pub upstream_policies: Option<(String, Vec<Arc<Policy>>)>,
+    /// A digest of two things: a TrafficPolicy's spec without `targetRefs`, and the data of the
+    /// Secrets and ConfigMaps that the spec refers to. It is 0 for other policies.
+    pub digest: u128,
 }
 
-pub(crate) struct ApiKeyAuthSettings {
-    pub(crate) header: HeaderName,
-    pub(crate) parameter: Option<String>,
-    /// The name of each API key, by the digest of the key. Digests are looked up instead of keys,
-    /// so that the time of a lookup reveals nothing about a key.
-    pub(crate) names_by_digest: HashMap<u128, String>,
-    pub(crate) names: HashSet<String>,
+/// A rate limit. The template in the field `key` groups the requests, for example by client
+/// address. Each group is counted separately.
+#[derive(Clone, Debug)]
+pub struct RateLimit {
+    /// The number of requests that are allowed in each period.
+    pub requests: u32,
+    /// The length of one counting period.
+    pub per: Duration,
+    /// The size of a token bucket, which refills at a steady rate. If this is `None`, requests are
+    /// counted in fixed time windows instead.
+    pub burst: Option<u32>,
+    /// The template whose value selects the counter, such as `$remote_addr`. With an empty
+    /// template, all requests share one counter.
+    pub key: Template,
 }
 
-pub(crate) struct JwtSettings {
-    pub(crate) keys: JwtKeys,
-    pub(crate) issuer: Option<String>,
-    pub(crate) audiences: Vec<String>,
-    pub(crate) cookie: Option<String>,
-    pub(crate) required: Vec<ClaimRequirement>,
-}
-
-pub(crate) enum JwtKeys {
-    Fixed(Vec<VerificationKey>),
-    Url(JwksSource),
-}
-
-/// Requires that a claim of the token has one of the listed values.
-pub(crate) struct ClaimRequirement {
-    pub(crate) claim: String,
-    pub(crate) values: Vec<String>,
-    /// The token's claim is checked only for requests with one of these HTTP methods. An empty list
-    /// means all methods.
-    pub(crate) methods: Vec<String>,
-}
-
-pub(crate) struct CacheSettings {
+/// The settings for caching responses.
+#[derive(Clone)]
+pub struct CacheSettings {
     /// The cache lifetime of responses whose headers do not state a lifetime.
     pub(crate) default_ttl: Option<Duration>,
 }
 
-pub(crate) struct ScaleToZeroSettings {
+/// The settings for scaling an idle Deployment to zero, and for waking it up.
+#[derive(Clone)]
+pub struct ScaleToZeroSettings {
     /// The namespace and the name of the Deployment to scale.
     pub(crate) deployment: (String, String),
     pub(crate) idle: Duration,
     pub(crate) wait: Duration,
 }
 
-pub(crate) struct CircuitBreaker {
+/// The settings for rejecting the requests to a backend that keeps failing or is overloaded.
+#[derive(Clone)]
+pub struct CircuitBreaker {
     pub(crate) consecutive_failures: u32,
     pub(crate) open_for: Duration,
     pub(crate) max_concurrent: Option<u32>,
 }
 
-impl Traffic {
-    /// Returns whether the policy responds to requests itself, instead of calling a backend.
-    pub fn has_fixed_response(&self) -> bool {
-        self.fixed_response.is_some()
-    }
-
-    /// Returns whether requests wait for an endpoint if the backend has none.
-    pub fn waits_for_backend(&self) -> bool {
-        self.wait_for_backend.is_some()
-    }
-
-    /// Returns whether the policy delays or aborts requests on purpose.
-    pub fn injects_faults(&self) -> bool {
-        self.fault.is_some()
+impl Policy {
+    /// Wraps `policies` in one policy for a route. The wrapped policies apply only to the route's
+    /// requests for one backend, whose `Upstream::name` is `name`. Their access rules have no
+    /// effect.
+    ///
+    /// If settings conflict, the route's own policies win. The wrapped policies come second, and
+    /// the listener's policies come last.
+    pub fn for_upstream(name: &str, policies: Vec<Arc<Self>>) -> Arc<Self> {
+        Arc::new(Self {
+            name: format!("policies of {name}"),
+            upstream_policies: Some((name.to_owned(), policies)),
+            ..Self::default()
+        })
     }
 
     /// Lists the servers that the gateway contacts to authenticate requests: external
@@ -145,4 +177,22 @@ impl Traffic {
         });
         self.access.external.iter().map(|external| &external.upstream).chain(keys)
     }
+
+    /// Returns whether the policy has an access rule that can reject a client, such as a password
+    /// check. Rate, concurrency and size limits do not count as access rules.
+    pub(super) fn restricts_access(&self) -> bool {
+        self.invalid.is_some()
+            || self.basic_auth.is_some()
+            || !(self.allow.is_empty() && self.deny.is_empty())
+            || self.fixed_response.as_ref().is_some_and(|response| !response.status.is_success())
+            || self.authenticates()
+            || self.access.authorization.is_some()
+            || self.edits.may_refuse()
+    }
+}
+
+/// Parses a CIDR range. A single IP address is parsed as a range that contains only that address.
+pub fn parse_range(text: &str) -> Result<IpNet, AddrParseError> {
+    let address = text.parse::<IpAddr>().map(IpNet::from);
+    address.or_else(|_| skiff_util::ip::range_without_leading_zeros(text).parse())
 }

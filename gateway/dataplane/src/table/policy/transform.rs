@@ -1,6 +1,8 @@
 //! Parses the fields `request`, `response` and `fixedResponse` of a TrafficPolicy, which contain
 //! templates for headers and bodies.
 
+use std::sync::Arc;
+
 use http::{HeaderName, Method, StatusCode};
 use serde_json::{Value, json};
 
@@ -11,7 +13,7 @@ use crate::table::{ConfigResult, Template, invalid};
 
 /// The templates that rewrite the headers and the body of a request or a response.
 #[derive(Default)]
-pub(crate) struct MessageTransform {
+pub struct MessageTransform {
     /// The headers to set. If a template evaluates to an empty string, the header is removed.
     pub(crate) headers: Vec<(HeaderName, Template)>,
     pub(crate) body: Option<BodyTemplate>,
@@ -33,7 +35,8 @@ pub(crate) struct MessageTransform {
     pub(crate) expects_envelope: bool,
 }
 
-pub(crate) struct FixedResponse {
+/// A response that the proxy builds from templates, without calling a backend.
+pub struct FixedResponse {
     pub(crate) status: StatusCode,
     pub(crate) content: MessageTransform,
 }
@@ -64,6 +67,12 @@ impl MessageTransform {
             transform.expects_envelope = request.body.as_ref().is_some_and(BodyTemplate::is_soap);
         }
         Ok(transform)
+    }
+
+    /// Returns the transform in the form that a policy stores, or `None` if it changes nothing.
+    pub(super) fn unless_empty(self) -> Option<Arc<Self>> {
+        let is_empty = self.headers.is_empty() && self.body.is_none() && self.method.is_none();
+        (!is_empty).then(|| Arc::new(self))
     }
 
     fn parse_header_and_body_templates(spec: &Value, is_xml: bool) -> ConfigResult<Self> {

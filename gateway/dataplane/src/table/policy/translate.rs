@@ -18,7 +18,7 @@ use super::jwt_keys::VerificationKey;
 use super::{
     ApiKeyAuthSettings, Authorization, CacheSettings, CircuitBreaker, ClaimRequirement,
     Compression, Delivery, FaultInjection, FixedResponse, JwtKeys, JwtSettings, MessageTransform,
-    MutualTls, ScaleToZeroSettings, Traffic,
+    MutualTls, ScaleToZeroSettings,
 };
 use crate::message::headers::is_editable;
 use crate::message::truncated_sha256;
@@ -34,17 +34,6 @@ pub type Read<'a> = &'a dyn Fn(&str, &str) -> Option<BTreeMap<String, Vec<u8>>>;
 /// Translates the spec of a TrafficPolicy. If the spec has mistakes, the field `invalid` of the
 /// result describes the first one.
 pub fn translate(namespace: &str, name: &str, spec: &Value, read: Read<'_>) -> Policy {
-    translate_with_error(namespace, name, spec, read).0
-}
-
-/// Converts the spec of a TrafficPolicy into a [`Policy`] for the routing table. If the spec has a
-/// mistake, the policy is marked as invalid, and the error is returned too.
-pub fn translate_with_error(
-    namespace: &str,
-    name: &str,
-    spec: &Value,
-    read: Read<'_>,
-) -> (Policy, Option<ConfigError>) {
     let name = format!("TrafficPolicy {namespace}/{name}");
     // Compute a hash of the policy. It includes the spec without `targetRefs`, and the data of each
     // Secret and ConfigMap that is read while the spec is parsed.
@@ -60,13 +49,8 @@ pub fn translate_with_error(
     match parse_policy(namespace, spec, &|kind, name| {
         read(kind, name).inspect(|data| add_to_digest(data))
     }) {
-        Ok(mut policy) => {
-            policy.traffic_mut().digest = sum.get();
-            (Policy { name, ..policy }, None)
-        }
-        Err(error) => {
-            (Policy { name, invalid: Some(error.to_string()), ..Policy::default() }, Some(error))
-        }
+        Ok(policy) => Policy { name, digest: sum.get(), ..policy },
+        Err(error) => Policy { name, invalid: Some(error), ..Policy::default() },
     }
 }
 
@@ -75,17 +59,18 @@ fn parse_policy(namespace: &str, spec: &Value, read: Read<'_>) -> ConfigResult<P
         optional_field(spec, "request", MessageTransform::from_request_spec)?.unwrap_or_default();
     let wait = optional_field(spec, "waitForBackend", parse_duration)?;
     let wake_timeout = wait.unwrap_or(Duration::from_secs(60));
-    let traffic = Traffic {
-        api_keys: optional_field(spec, "apiKey", |spec| parse_api_keys(spec, read))?,
+    Ok(Policy {
+        api_keys: optional_field(spec, "apiKey", |spec| parse_api_keys(spec, read))?.map(Arc::new),
         response: optional_field(spec, "response", |spec| {
             MessageTransform::from_response_spec(spec, &request)
         })?
-        .unwrap_or_default(),
-        request,
-        fixed_response: optional_field(spec, "fixedResponse", FixedResponse::from_spec)?,
+        .and_then(MessageTransform::unless_empty),
+        request: request.unless_empty(),
+        fixed_response: optional_field(spec, "fixedResponse", FixedResponse::from_spec)?
+            .map(Arc::new),
         compression: spec.get("compression").map(parse_compression),
         consumer: optional_field(spec, "consumer", |name| Template::parse(str_or_empty(name)))?,
-        jwt: optional_field(spec, "jwt", |spec| parse_jwt(namespace, spec, read))?,
+        jwt: optional_field(spec, "jwt", |spec| parse_jwt(namespace, spec, read))?.map(Arc::new),
         access: Access {
             external: optional_field(spec, "externalAuth", |spec| parse_external_auth(spec, read))?,
             mutual_tls: optional_field(spec, "mutualTLS", parse_mutual_tls)?,
@@ -100,7 +85,8 @@ fn parse_policy(namespace: &str, spec: &Value, read: Read<'_>) -> ConfigResult<P
         grpc_web: spec["grpcWeb"] == true,
         transcoder: optional_field(spec, "grpcTranscoding", |spec| {
             parse_grpc_transcoding(spec, read)
-        })?,
+        })?
+        .map(Arc::new),
         scale_to_zero: optional_field(spec, "scaleToZero", |spec| {
             parse_scale_to_zero_settings(namespace, spec, wake_timeout)
         })?,
@@ -109,9 +95,6 @@ fn parse_policy(namespace: &str, spec: &Value, read: Read<'_>) -> ConfigResult<P
         retry: optional_field(spec, "retry", parse_retry)?,
         delivery: Delivery::from_spec(spec)?,
         fault: optional_field(spec, "fault", FaultInjection::from_spec)?,
-        ..Traffic::default()
-    };
-    Ok(Policy {
         allow: optional_field(spec, "allow", parse_address_ranges)?.unwrap_or_default(),
         deny: optional_field(spec, "deny", parse_address_ranges)?.unwrap_or_default(),
         max_body_bytes: spec["maxBodyBytes"].as_u64(),
@@ -121,7 +104,6 @@ fn parse_policy(namespace: &str, spec: &Value, read: Read<'_>) -> ConfigResult<P
         })?
         .unwrap_or_default(),
         basic_auth: optional_field(spec, "basicAuth", |spec| parse_basic_auth(spec, read))?,
-        traffic: Some(Arc::new(traffic)),
         ..Policy::default()
     })
 }

@@ -16,8 +16,8 @@ impl ClientAuthoritiesByHost {
     pub(crate) fn from_routes(routes: &[(&str, &Arc<Route>)]) -> Self {
         let mut issuers = Self::default();
         for (host, route) in routes {
-            let settings = route.policies.iter().flat_map(|policy| &policy.traffic);
-            for check in settings.flat_map(|traffic| &traffic.access.client_certificate) {
+            for check in route.policies.iter().flat_map(|policy| &policy.access.client_certificate)
+            {
                 let known = issuers.authorities_for_host_mut(host);
                 if known.iter().all(|authorities| authorities.id != check.authorities.id) {
                     known.push(check.authorities.clone());

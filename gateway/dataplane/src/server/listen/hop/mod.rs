@@ -51,7 +51,7 @@ use super::{Connection, http2};
 use crate::request::Peer;
 use crate::server::tunnel::TunnelEnd;
 use crate::socket::{Io, Socket, TLS_QUEUE_BYTES, TcpResetFlag};
-use crate::table::traffic::Guards;
+use crate::table::policy::Guards;
 use crate::table::{Destination, Dialler, MESH_HTTP, spiffe_id};
 use crate::telemetry::observer::Observer;
 use crate::upstream;

@@ -20,7 +20,7 @@ use super::{MeshClientSession, Side};
 use crate::message::MAX_HEAD_BYTES;
 use crate::server::listen::Connection;
 use crate::server::tunnel::TunnelEnd;
-use crate::table::traffic::Guards;
+use crate::table::policy::Guards;
 use crate::table::{AppProtocol, Destination};
 
 /// The time to wait for a client's first byte before the proxy connects to the server. Most clients

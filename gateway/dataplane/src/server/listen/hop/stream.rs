@@ -12,7 +12,7 @@ use tokio::io::AsyncReadExt;
 use super::MeshClientSession;
 use crate::server::listen::Connection;
 use crate::server::tunnel::{self, TunnelEnd};
-use crate::table::traffic::Guards;
+use crate::table::policy::Guards;
 use crate::table::{AppProtocol, Destination, Source};
 use crate::telemetry::observer::{Flow, Totals};
 use crate::upstream::balance::{self, ChosenEndpoint};

@@ -23,7 +23,7 @@ use rule::HttpRequestView;
 pub use rule::{Attribute, Field, Rule};
 use serde_json::Value;
 
-use super::{Access, Traffic};
+use super::Access;
 use crate::message::path;
 use crate::table::Policy;
 use crate::table::template::TemplateVariable;
@@ -112,11 +112,12 @@ impl<'a> Guards<'a> {
         // A policy can set request headers from templates, and the application trusts these
         // headers. So such a policy must be applied to every request.
         let edits_requests =
-            |traffic: &Arc<Traffic>| !traffic.request.is_empty() || traffic.has_fixed_response();
+            |policy: &Policy| policy.request.is_some() || policy.fixed_response.is_some();
         self.uses_attribute(Attribute::needs_http)
-            || self.0.iter().flat_map(|policy| &policy.traffic).any(edits_requests)
             || self.0.iter().any(|policy| {
-                policy.has_limits_or_authentication() || policy.max_body_bytes.is_some()
+                edits_requests(policy)
+                    || policy.has_limits_or_authentication()
+                    || policy.max_body_bytes.is_some()
             })
     }
 
@@ -134,12 +135,11 @@ impl<'a> Guards<'a> {
         self.check_mode_and_address(caller)?;
         // The application might still find an HTTP request in bytes that the proxy does not
         // recognize as HTTP. So reject the connection if a policy must see every request.
-        let must_see_requests =
-            |traffic: &Traffic| traffic.authenticates() || traffic.has_fixed_response();
         for policy in self.0 {
             if policy.basic_auth.is_some()
                 || sets_identity_header(policy)
-                || policy.traffic.as_deref().is_some_and(must_see_requests)
+                || policy.authenticates()
+                || policy.fixed_response.is_some()
             {
                 return Err(Denial::NeedsHttp(policy.name.clone()));
             }
@@ -173,10 +173,7 @@ impl<'a> Guards<'a> {
     /// Returns whether any policy of this port checks credentials, such as passwords, API keys or
     /// tokens.
     pub fn asks_for_credentials(self) -> bool {
-        self.0.iter().any(|policy| {
-            policy.basic_auth.is_some()
-                || policy.traffic.as_deref().is_some_and(Traffic::authenticates)
-        })
+        self.0.iter().any(|policy| policy.basic_auth.is_some() || policy.authenticates())
     }
 
     /// Checks a request against the allow and deny rules. The application receives the path as the
@@ -266,14 +263,14 @@ impl<'a> Guards<'a> {
     }
 
     fn access_settings(self) -> impl Iterator<Item = (&'a Policy, &'a Access)> {
-        self.0.iter().filter_map(|policy| Some((&**policy, &policy.traffic.as_ref()?.access)))
+        self.0.iter().map(|policy| (&**policy, &policy.access))
     }
 }
 
 /// Returns whether a policy writes the client's identity into a request header. If the proxy
 /// forwarded bytes without reading them, the client could forge that header.
 fn sets_identity_header(policy: &Policy) -> bool {
-    let headers = policy.traffic.iter().flat_map(|traffic| &traffic.request.headers);
+    let headers = policy.request.iter().flat_map(|request| &request.headers);
     headers
         .flat_map(|(_, value)| value.all_variables())
         .any(|name| *name == TemplateVariable::Identity)

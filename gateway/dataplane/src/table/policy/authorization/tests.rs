@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::table::traffic::translate;
+use crate::table::policy::translate;
 
 fn policies_from_yaml(specs: &[&str]) -> Vec<Arc<Policy>> {
     let policy = |spec| translate("shop", "p", &serde_yaml::from_str(spec).unwrap(), &|_, _| None);

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{Attribute, Authorization, Rule};
 use crate::message::json_to_plain_text;
-use crate::table::traffic::translate::{array_items, editable_header_name, optional_field};
+use crate::table::policy::translate::{array_items, editable_header_name, optional_field};
 use crate::table::{ConfigResult, Within as _, invalid};
 
 impl Authorization {
