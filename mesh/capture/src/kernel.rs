@@ -96,7 +96,7 @@ pub(crate) async fn load_rules(
     pod_addresses: Vec<IpAddr>,
     capture: Option<ProxyRedirectSettings>,
 ) -> io::Result<()> {
-    set_reply_routes(&pod_addresses, true).await?;
+    set_reply_routes(&pod_addresses, Presence::Present).await?;
     let has_restricted_ports =
         capture.as_ref().is_some_and(|capture| capture.restricted_ports != Default::default());
     let listening_ports =
@@ -137,21 +137,28 @@ async fn kernel_supports_nft_socket_match() -> io::Result<bool> {
 pub(crate) async fn remove_rules(pod_addresses: Vec<IpAddr>) -> io::Result<()> {
     let script = format!("add table inet {TABLE}\ndelete table inet {TABLE}\n");
     nft::apply_script(&script).await.map_err(io::Error::other)?;
-    set_reply_routes(&pod_addresses, false).await
+    set_reply_routes(&pod_addresses, Presence::Absent).await
 }
 
-async fn set_reply_routes(pod_addresses: &[IpAddr], is_desired: bool) -> io::Result<()> {
+/// Whether the routes for an application's replies should exist.
+#[derive(Clone, Copy, PartialEq)]
+enum Presence {
+    Present,
+    Absent,
+}
+
+async fn set_reply_routes(pod_addresses: &[IpAddr], desired: Presence) -> io::Result<()> {
     let (mut connection, handle, _) = rtnetlink::new_connection()?;
     for pod_ip in pod_addresses {
         tokio::select! {
-            result = set_reply_route(&handle, Family::of(*pod_ip), is_desired) => result?,
+            result = set_reply_route(&handle, Family::of(*pod_ip), desired) => result?,
             () = &mut connection => return Err(io::ErrorKind::BrokenPipe.into()),
         }
     }
     Ok(())
 }
 
-async fn set_reply_route(handle: &Handle, family: Family, is_desired: bool) -> io::Result<()> {
+async fn set_reply_route(handle: &Handle, family: Family, desired: Presence) -> io::Result<()> {
     let route = route::to(IpNet::new_assert(family.unspecified(), 0), None, ROUTING_ID)
         .kind(RouteType::Local)
         .scope(RouteScope::Host)
@@ -161,7 +168,7 @@ async fn set_reply_route(handle: &Handle, family: Family, is_desired: bool) -> i
     let rule = handle.rule().add().priority(ROUTING_ID.into()).fw_mark(REPLY_MARK);
     let mut rule = rule.action(RuleAction::ToTable).table_id(ROUTING_ID.into());
     rule.message_mut().header.family = route.header.address_family;
-    if is_desired {
+    if desired == Presence::Present {
         ignore_errno(EEXIST, handle.route().add(route).execute().await)?;
         ignore_errno(EEXIST, rule.execute().await)
     } else {

@@ -38,7 +38,7 @@ impl Hop for InboundConnectionHandler {
         let to = peer.destination.filter(|to| pod.addresses.contains(&to.ip()));
         let to = to.ok_or(NotServed::ForeignDestination)?;
         Ok(Arc::new(Destination {
-            speaks: table.declared(&pod, to.port()),
+            app_protocol: table.declared(&pod, to.port()),
             policies: self.pod.policies_for_port(&table, to.port()),
             ..Destination::direct(to)
         }))

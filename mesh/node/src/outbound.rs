@@ -60,8 +60,8 @@ impl Hop for OutboundConnectionHandler {
         }
         let to = directory.behind_host_port(to).unwrap_or(to);
         let declared = directory.get(to.ip()).map(|pod| table.declared(&pod, to.port()));
-        let speaks = declared.unwrap_or_default();
-        Ok(Arc::new(Destination { speaks, ..Destination::direct(to) }))
+        let app_protocol = declared.unwrap_or_default();
+        Ok(Arc::new(Destination { app_protocol, ..Destination::direct(to) }))
     }
 
     /// Returns whether the connection's destination is a plain address, not a known Service.

@@ -17,7 +17,7 @@ use skiff_gateway_dataplane::table::{ConfigResult, invalid};
 
 use super::translate::{HostPlan, IngressPlan};
 use crate::kind::ObjectKey;
-use crate::ports::PortAndHostAssignments;
+use crate::ports::{Kept, PortAndHostAssignments};
 use crate::problem::Problem;
 use crate::translation::{FrontendPortGroup, RefusedHosts};
 
@@ -155,7 +155,8 @@ pub(super) fn group_by_host<'a>(
     }
     for (host, site) in &mut sites.all {
         let may_be_contested = aliases.contains(host) || site.has_other_namespaces();
-        holders.assign_host_to_namespace(host, &site.owner_ingress().namespace, may_be_contested);
+        let kept = Kept::for_host(may_be_contested);
+        holders.assign_host_to_namespace(host, &site.owner_ingress().namespace, kept);
         if site.members[0].plan.is_exclusive && !host.is_empty() {
             remove_other_namespaces_from_host(host, site, conflicts);
         }

@@ -117,18 +117,18 @@ impl ServiceAddressIndex {
     ) -> Option<(&PortRouter, AddressKind)> {
         if let Some(routers) = self.cluster_ips.get(&to.ip()) {
             let router = routers.iter().find(|router| router.port.number == to.port())?;
-            return Some((router, AddressKind::new(to.ip(), false)));
+            return Some((router, AddressKind::cluster_ip(to.ip())));
         }
         let is_node = self.nodes.contains(&to.ip()) || self.tunnel_ends.contains(&to.ip());
         if let Some(router) = self.node_ports.get(&to.port()).filter(|_| is_node) {
-            return Some((router, AddressKind::new(to.ip(), true)));
+            return Some((router, AddressKind::external(to.ip())));
         }
         let ExternalAddress { router, sources, .. } = self.external.get(&to)?;
         let admits = |range: &IpNet| {
             client.addresses.iter().any(|ip| ip.is_ipv6() == to.is_ipv6() && range.contains(ip))
         };
         let is_admitted = sources.as_ref().is_none_or(|ranges| ranges.iter().any(admits));
-        is_admitted.then_some((router, AddressKind::new(to.ip(), true)))
+        is_admitted.then_some((router, AddressKind::external(to.ip())))
     }
 
     /// Returns the node ports and external addresses whose connections must be redirected to the
@@ -150,7 +150,7 @@ impl ServiceAddressIndex {
         let external = self.external.iter().map(|(address, entry)| (*address, &entry.router));
         let candidates = on_nodes.chain(external.filter(|(_, router)| is_meshed(router)));
         let served = candidates.filter(|(address, router)| {
-            router.endpoints_for(AddressKind::new(address.ip(), true)).is_some()
+            router.endpoints_for(AddressKind::external(address.ip())).is_some()
         });
         // Sort the addresses. The caller can then detect changes by comparing this list with the
         // result of the last call.
@@ -160,7 +160,7 @@ impl ServiceAddressIndex {
     /// Returns the ports of cluster IPs whose connections have no possible destination.
     pub(super) fn cluster_ip_ports_without_destination(&self) -> Vec<SocketAddr> {
         let dead_ends = self.cluster_ip_ports().filter(|(address, router)| {
-            router.has_no_destination(AddressKind::new(address.ip(), false))
+            router.has_no_destination(AddressKind::cluster_ip(address.ip()))
         });
         dead_ends.map(|(address, _)| address).collect()
     }

@@ -14,7 +14,7 @@ use skiff_gateway_dataplane::table::policy::{Caller, Guards};
 use skiff_gateway_dataplane::table::{Address, AppProtocol, Backend, Filter, Route};
 use skiff_mesh_identity::directory::Directory;
 
-use super::model::MeshModel;
+use super::model::{MeshModel, PodCache};
 use super::run::ALWAYS_WATCHED_KINDS;
 use super::table::Table;
 use crate::json::Json as _;
@@ -62,7 +62,7 @@ impl Explainer {
         }
         let mut model = MeshModel::new(node, directory.clone());
         let changes = std::mem::take(&mut objects.changes);
-        model.update(&objects, changes, true);
+        model.update(&objects, changes, PodCache::Changed);
         // The first call of `model.update` had no ConfigMaps, and has recorded the ones that it
         // needs. Fetch only these ConfigMaps, and update the model again.
         for key in model.missing.values().flatten().filter(|key| key.kind == Kind::ConfigMap) {
@@ -70,7 +70,7 @@ impl Explainer {
             objects.apply_event(key.kind, Change::Put(get(path).await?));
         }
         let changes = std::mem::take(&mut objects.changes);
-        model.update(&objects, changes, false);
+        model.update(&objects, changes, PodCache::Unchanged);
         Ok(Self { directory, table: model.table })
     }
 
@@ -85,7 +85,7 @@ impl Explainer {
         let client = self.directory.get(client).filter(|client| client.is_member)?;
         let destination = self.table.outbound(&client, to)?;
         let routes =
-            destination.routes.as_ref().filter(|_| destination.speaks != AppProtocol::Opaque);
+            destination.routes.as_ref().filter(|_| destination.app_protocol != AppProtocol::Opaque);
         let mut routing = Routing::default();
         match (routes, request) {
             (Some(routes), Some(head)) => match routes.find("", head.uri.path(), head) {

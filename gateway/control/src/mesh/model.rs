@@ -22,6 +22,13 @@ use crate::policies::Policies;
 use crate::services::Services;
 use crate::translation::TranslationContext;
 
+/// Whether the cache of pods has changed since the last update.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum PodCache {
+    Changed,
+    Unchanged,
+}
+
 /// The service mesh's configuration for one node, which is computed from Services, routes and
 /// policies. It includes the current routing table.
 #[derive(Default)]
@@ -55,14 +62,13 @@ impl MeshModel {
         Self { locality, directory, ..Self::default() }
     }
 
-    /// Updates the mesh's configuration and routing table after objects have changed.
-    /// `has_new_pods` says whether the cache of pods has changed too. Returns the objects whose
-    /// status may be out of date.
+    /// Updates the mesh's configuration and routing table after objects have changed. Returns the
+    /// objects whose status may be out of date.
     pub(super) fn update(
         &mut self,
         objects: &WatchedObjects,
         mut changes: ObjectChanges,
-        has_new_pods: bool,
+        pods: PodCache,
     ) -> Vec<ObjectKey> {
         self.policies.last_selections.update(objects, &mut changes);
         let mut translated = self.update_config_from_changed_objects(objects, &changes);
@@ -74,7 +80,7 @@ impl MeshModel {
         let have_addresses_changed = self.update_nodes(objects, &mut changes)
             || have_user_namespaces_changed
             || changes.touched.iter().any(|key| key.kind == Kind::Service);
-        if has_new_pods {
+        if pods == PodCache::Changed {
             changes.endpoints.extend(self.lists.services_with_subsets());
         }
         self.lists.update(objects, &changes.endpoints, &self.locality, &self.directory);

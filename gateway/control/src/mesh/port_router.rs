@@ -119,7 +119,7 @@ impl PortRouter {
         let upstream = Ok(upstream_for_service(&self.service, self.port.number, endpoints.clone()));
         let is_opaque = http.is_empty() && stream.is_some();
         Destination {
-            speaks: if is_opaque { AppProtocol::Opaque } else { self.port.app_protocol },
+            app_protocol: if is_opaque { AppProtocol::Opaque } else { self.port.app_protocol },
             routes: (!http.is_empty()).then(|| Arc::new(Routes::new(http, []))),
             route: Arc::new(Route {
                 source: self.service.to_route_source(),

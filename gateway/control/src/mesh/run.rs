@@ -16,7 +16,7 @@ use skiff_mesh_identity::directory::Directory;
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, sleep};
 
-use super::model::MeshModel;
+use super::model::{MeshModel, PodCache};
 use super::status::plan_status_and_event_writes;
 use super::table::Table;
 use crate::kind::{Kind, ObjectKey};
@@ -88,10 +88,12 @@ pub async fn run(
                     events_since_trim = events_since_trim.saturating_add(1);
                 }
                 state.update_istio_watches(&client);
-                state.update_and_send_routing_table(false);
+                state.update_and_send_routing_table(PodCache::Unchanged);
             }
-            Ok(()) = pods_rx.changed() => state.update_and_send_routing_table(true),
-            () = skiff_util::clock::sleep_until(state.delayed_until) => state.update_and_send_routing_table(false),
+            Ok(()) = pods_rx.changed() => state.update_and_send_routing_table(PodCache::Changed),
+            () = skiff_util::clock::sleep_until(state.delayed_until) => {
+                state.update_and_send_routing_table(PodCache::Unchanged);
+            }
             () = state.writer.wait_for_work(), if state.delayed_until.is_none() => state.start_writes(),
             () = sleep(TRIM_PAUSE), if events_since_trim >= TRIM_EVENTS => {
                 events_since_trim = 0;
@@ -141,7 +143,7 @@ impl MeshState {
         }
     }
 
-    fn update_and_send_routing_table(&mut self, has_new_pods: bool) {
+    fn update_and_send_routing_table(&mut self, pods: PodCache) {
         let delayed_until = self.delayed_until.take();
         let mut kinds = ALWAYS_WATCHED_KINDS.iter().chain(self.istio_watches.keys());
         let is_complete = self.directory.is_synced()
@@ -150,7 +152,7 @@ impl MeshState {
             return;
         }
         let changes = std::mem::take(&mut self.objects.changes);
-        let stale = self.model.update(&self.objects, changes, has_new_pods);
+        let stale = self.model.update(&self.objects, changes, pods);
         self.queue_writes_if_leader(stale);
 
         // If an object refers to a missing ConfigMap, wait briefly before sending the new routing

@@ -55,8 +55,12 @@ pub(super) struct AddressKind {
 }
 
 impl AddressKind {
-    pub(super) fn new(ip: IpAddr, is_external: bool) -> Self {
-        Self { is_ipv6: ip.is_ipv6(), is_external }
+    pub(super) fn cluster_ip(ip: IpAddr) -> Self {
+        Self { is_ipv6: ip.is_ipv6(), is_external: false }
+    }
+
+    pub(super) fn external(ip: IpAddr) -> Self {
+        Self { is_ipv6: ip.is_ipv6(), is_external: true }
     }
 }
 
@@ -73,7 +77,7 @@ pub(super) fn plan_mesh_service(
         || !spec["externalIPs"].list().is_empty();
     let kinds = cluster_ips
         .iter()
-        .flat_map(|ip| [false, true].map(|is_external| AddressKind::new(*ip, is_external)));
+        .flat_map(|ip| [AddressKind::cluster_ip(*ip), AddressKind::external(*ip)]);
     let kinds = kinds.filter(|kind| is_exposed || !kind.is_external);
     let ports = tcp_ports(spec).map(|(number, port)| {
         let endpoints = kinds.clone().map(|kind| {

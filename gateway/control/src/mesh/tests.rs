@@ -9,7 +9,7 @@ use skiff_gateway_dataplane::table::{AppProtocol, Backend, Destination};
 use skiff_mesh_identity::directory::{Directory, Workload};
 
 use super::Table;
-use super::model::MeshModel;
+use super::model::{MeshModel, PodCache};
 use super::status::plan_status_and_event_writes;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::WatchedObjects;
@@ -54,7 +54,7 @@ impl TestMesh {
     pub(crate) fn apply_event(&mut self, kind: Kind, change: Change<Value, ObjectKey>) {
         self.objects.apply_event(kind, change);
         let changes = std::mem::take(&mut self.objects.changes);
-        self.model.update(&self.objects, changes, false);
+        self.model.update(&self.objects, changes, PodCache::Unchanged);
     }
 
     /// Adds a pod that is a mesh member to the directory of pods.
@@ -67,7 +67,7 @@ impl TestMesh {
             &format!("{{metadata: {{uid: {path}, labels: {{{labels}}}}}, status: {{{status}}}}}"),
         );
         self.directory.apply(Change::Put(pod.clone()));
-        self.model.update(&self.objects, Default::default(), true);
+        self.model.update(&self.objects, Default::default(), PodCache::Changed);
         Workload::of(&pod).unwrap()
     }
 
@@ -185,7 +185,7 @@ fn a_tcp_route_makes_its_port_opaque() {
     );
     mesh.put(Kind::TcpRoute, "a/r", &route);
     let destination = mesh.destination("a", WEB).unwrap();
-    assert_eq!(destination.speaks, AppProtocol::Opaque);
+    assert_eq!(destination.app_protocol, AppProtocol::Opaque);
     assert_eq!(endpoint_addresses(&destination.stream.as_ref().unwrap().backends), "10.0.0.2:82");
     let policy = "spec: {targetRefs: [{kind: Service, name: next}], timeout: 1s}";
     mesh.put(Kind::TrafficPolicy, "a/p", policy);
@@ -218,7 +218,7 @@ fn a_port_takes_one_kind_of_route_from_each_namespace() {
 
     mesh.objects.apply_event(Kind::GrpcRoute, Change::Listed([].into()));
     let changes = std::mem::take(&mut mesh.objects.changes);
-    let stale = mesh.model.update(&mesh.objects, changes, false);
+    let stale = mesh.model.update(&mesh.objects, changes, PodCache::Unchanged);
     assert!(stale.contains(&key(Kind::HttpRoute, "a/r")));
     assert_eq!(mesh.reachable_endpoints("a", WEB, "/"), "10.0.0.1:8080");
 }

@@ -25,8 +25,8 @@ use std::sync::Arc;
 use skiff_api::meta;
 use skiff_gateway_dataplane::table::host_patterns;
 
-use super::PortAndHostAssignments;
 use super::cluster_hosts::ClusterHosts;
+use super::{Kept, PortAndHostAssignments};
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::{ObjectChanges, WatchedObjects};
 use crate::settings::Settings;
@@ -133,7 +133,11 @@ impl Accounts {
         for (contest, requests) in &granted {
             for request in requests.iter().filter(|request| !request.is_canary) {
                 let item = request.record_item();
-                holders.assign_port_or_host(request.frontend, &item, contested.contains(contest));
+                holders.assign_port_or_host(
+                    request.frontend,
+                    &item,
+                    Kept::for_host(contested.contains(contest)),
+                );
             }
         }
         (owners, refused)

@@ -34,6 +34,22 @@ const MAX_RECORD_BYTES: usize = 200_000;
 /// reservation, so that the two hashes differ.
 const RESERVATION_MARKER: &str = "reserved";
 
+/// Where the assignment of a port or host name is remembered.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Kept {
+    /// Only in the memory of each gateway pod.
+    InMemory,
+    /// Also in the record on the leader's EndpointSlices.
+    InRecord,
+}
+
+impl Kept {
+    /// The record has a size limit, so it lists a host name only if the name is contested.
+    pub(crate) fn for_host(is_contested: bool) -> Self {
+        if is_contested { Self::InRecord } else { Self::InMemory }
+    }
+}
+
 #[derive(Default)]
 struct ElectionResult {
     /// One hash for each assigned port or host name. The hash also covers the holder, which is a
@@ -117,16 +133,10 @@ impl PortAndHostAssignments {
         self.rank_for_port_or_host(frontend, item).contains(&false)
     }
 
-    /// Assigns `item`, which is a port or a host name, to a Gateway or to the Ingresses. If
-    /// `should_record` is true, the leader pod also lists this assignment on its EndpointSlices.
-    pub(super) fn assign_port_or_host(
-        &mut self,
-        frontend: &ObjectKey,
-        item: &str,
-        should_record: bool,
-    ) {
+    /// Assigns `item`, which is a port or a host name, to a Gateway or to the Ingresses.
+    pub(super) fn assign_port_or_host(&mut self, frontend: &ObjectKey, item: &str, kept: Kept) {
         self.next.granted.insert(self.hasher.hash_one((frontend, item)));
-        if should_record {
+        if kept == Kept::InRecord {
             self.next.recorded.entry(frontend.clone()).or_default().insert(item.to_owned());
         }
     }
@@ -150,18 +160,13 @@ impl PortAndHostAssignments {
         ]
     }
 
-    pub(crate) fn assign_host_to_namespace(
-        &mut self,
-        host: &str,
-        namespace: &str,
-        should_record: bool,
-    ) {
+    pub(crate) fn assign_host_to_namespace(&mut self, host: &str, namespace: &str, kept: Kept) {
         self.next.granted.insert(self.hasher.hash_one((host, namespace)));
-        if should_record {
+        if kept == Kept::InRecord {
             self.assign_port_or_host(
                 &FrontendPortGroup::ingress_key(),
                 &format!("+{namespace}/{host}"),
-                true,
+                kept,
             );
         }
     }

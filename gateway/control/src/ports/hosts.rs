@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use skiff_gateway_dataplane::table::{Listener, Serves, Share, Source, host_patterns};
 
-use super::{PortAndHostAssignments, PortRequest};
+use super::{Kept, PortAndHostAssignments, PortRequest};
 use crate::gateway_api::GatewayApi;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::WatchedObjects;
@@ -36,6 +36,15 @@ struct CandidateForHostname<'a> {
     /// Whether the host pattern is a wildcard whose `*` stands for exactly one DNS label, as in an
     /// Ingress. Then `*.shop.test` matches `a.shop.test`, but not `a.b.shop.test`.
     is_single_label_wildcard: bool,
+}
+
+/// The host names of a pattern that a decision is about.
+#[derive(Clone, Copy, PartialEq)]
+enum Depth {
+    /// The exact name, or the names where the wildcard stands for one DNS label.
+    Near,
+    /// The names where the wildcard stands for several DNS labels.
+    Deep,
 }
 
 impl<'a> HostClaims<'a> {
@@ -59,7 +68,7 @@ impl<'a> HostClaims<'a> {
         for (pattern, claims) in &mut hosts.0 {
             let item = ["@", *pattern].concat();
             if let [only] = &claims[..] {
-                holders.assign_port_or_host(only.frontend, &item, false);
+                holders.assign_port_or_host(only.frontend, &item, Kept::InMemory);
                 continue;
             }
             let namespace_item = |object: &ObjectKey| format!("{item}/{}", object.namespace);
@@ -95,9 +104,10 @@ impl<'a> HostClaims<'a> {
             claims.retain(|claim| seen.insert((claim.frontend, claim.object.namespace.clone())));
             let holder = &claims[0];
             let is_contested = frontends.len() > 1;
-            holders.assign_port_or_host(holder.frontend, &item, is_contested);
+            holders.assign_port_or_host(holder.frontend, &item, Kept::for_host(is_contested));
             if is_contested && holder.is_route() {
-                holders.assign_port_or_host(holder.frontend, &namespace_item(&holder.object), true);
+                let item = namespace_item(&holder.object);
+                holders.assign_port_or_host(holder.frontend, &item, Kept::InRecord);
                 if routes_waiting_for_hostname(claims)
                     .any(|claim| claim.object.kind == Kind::Ingress)
                 {
@@ -120,10 +130,10 @@ impl<'a> HostClaims<'a> {
     ) -> Vec<(&'a str, Share)> {
         let share = |pattern: &str, holder: &CandidateForHostname<'_>| {
             let near = listening_member_index(members, holder.frontend, pattern)
-                .or_else(|| self.find_index_serving_host_pattern(members, pattern, false));
+                .or_else(|| self.find_index_serving_host_pattern(members, pattern, Depth::Near));
             let is_wildcard = pattern.starts_with('.');
             let deep = if is_wildcard {
-                self.find_index_serving_host_pattern(members, pattern, true)
+                self.find_index_serving_host_pattern(members, pattern, Depth::Deep)
             } else {
                 near
             };
@@ -169,7 +179,7 @@ impl<'a> HostClaims<'a> {
                 );
             }
             let wider = self
-                .candidates_matching_host_pattern(pattern, false)
+                .candidates_matching_host_pattern(pattern, Depth::Near)
                 .find(|(wider, _)| wider != pattern);
             if let Some((wider, other)) = wider
                 && (other.is_route() || !wider.is_empty())
@@ -226,9 +236,7 @@ impl<'a> HostClaims<'a> {
     }
 
     /// Decides which member receives the requests for the host pattern `pattern` on a shared port.
-    /// Returns its index in `members`. Each member is a Gateway or the group of all Ingresses. With
-    /// `is_deep`, the decision is for host names where the wildcard stands for more than one DNS
-    /// label.
+    /// Returns its index in `members`. Each member is a Gateway or the group of all Ingresses.
     ///
     /// The pattern's assigned member may have no listener for the pattern on this port. Another
     /// member may then serve the pattern, in three cases. The assigned member won only through the
@@ -239,9 +247,9 @@ impl<'a> HostClaims<'a> {
         &self,
         members: &[PortRequest<'_>],
         pattern: &str,
-        is_deep: bool,
+        depth: Depth,
     ) -> Option<usize> {
-        let (held, holder) = self.candidates_matching_host_pattern(pattern, is_deep).next()?;
+        let (held, holder) = self.candidates_matching_host_pattern(pattern, depth).next()?;
         // A Gateway, or the group of all Ingresses, can have several host patterns that match.
         // Consider only its most specific pattern, because it would serve the request with that
         // pattern.
@@ -249,7 +257,7 @@ impl<'a> HostClaims<'a> {
         let is_in_holder_namespace =
             |claim: &CandidateForHostname<'_>| claim.object.namespace == holder.object.namespace;
         let mut substitutes =
-            self.candidates_matching_host_pattern(pattern, is_deep).filter(|&(wider, claim)| {
+            self.candidates_matching_host_pattern(pattern, depth).filter(|&(wider, claim)| {
                 let mut frontend_claims =
                     self.0[wider].iter().filter(|other| other.frontend == claim.frontend);
                 seen.insert(claim.frontend)
@@ -267,10 +275,11 @@ impl<'a> HostClaims<'a> {
     fn candidates_matching_host_pattern<'b>(
         &'b self,
         pattern: &'b str,
-        is_deep: bool,
+        depth: Depth,
     ) -> impl Iterator<Item = (&'b str, &'b CandidateForHostname<'a>)> {
         host_patterns(pattern).flat_map(move |wider| {
-            let is_deep = is_deep || pattern[..pattern.len() - wider.len()].contains('.');
+            let is_deep =
+                depth == Depth::Deep || pattern[..pattern.len() - wider.len()].contains('.');
             let claims = self.0.get(wider).into_iter().flatten();
             claims
                 .filter(move |claim| !(is_deep && claim.is_single_label_wildcard))

@@ -30,7 +30,7 @@ use std::sync::Arc;
 use skiff_gateway_dataplane::table::{Port, Protocol, Share};
 
 pub(crate) use self::accounts::Accounts;
-pub(crate) use self::holders::{HOLDS, PortAndHostAssignments};
+pub(crate) use self::holders::{HOLDS, Kept, PortAndHostAssignments};
 use self::hosts::HostClaims;
 use crate::gateway_api::GatewayApi;
 use crate::isolation::audience::Audience;
@@ -192,7 +192,7 @@ impl HostPortAssignments {
         let holder =
             candidates.min_by_key(|request| self.holders.rank_for_port_or_host(request.key, name));
         if let Some(holder) = holder {
-            self.holders.assign_port_or_host(holder.key, name, true);
+            self.holders.assign_port_or_host(holder.key, name, Kept::InRecord);
         }
         let Some(holder) = holder.or(requests.first()) else { return Vec::new() };
         let shares = |member: &PortRequest<'_>| {

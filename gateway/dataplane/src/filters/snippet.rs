@@ -37,12 +37,12 @@ pub(crate) fn set_auth_variables(request: &mut Request, response: &HeaderMap) {
 /// Edits the headers that the client sent. This runs before authentication reads the headers and
 /// adds further ones.
 pub(crate) fn edit_client_headers(request: &mut Request) {
-    edit_request_headers(request, true);
+    edit_request_headers(request, Stage::BeforeAuthentication);
 }
 
 /// Edits the request headers that are sent to the backend.
 pub(crate) fn edit_backend_request_headers(request: &mut Request) {
-    edit_request_headers(request, false);
+    edit_request_headers(request, Stage::BeforeBackend);
 }
 
 /// Edits the backend's response as the nginx directives specify. Removes the headers that the
@@ -103,7 +103,25 @@ fn with_header_editor(request: &mut Request, action: impl FnOnce(HeaderEditor<'_
     }
 }
 
-fn edit_request_headers(request: &mut Request, is_before_authentication: bool) {
+/// The moment at which a request's headers are edited.
+#[derive(Clone, Copy, PartialEq)]
+enum Stage {
+    BeforeAuthentication,
+    BeforeBackend,
+}
+
+/// How a directive's plain text is compared with a part of a response header.
+#[derive(Clone, Copy, PartialEq)]
+enum Comparison {
+    /// The part, such as a URL or a path, must start with the text.
+    Prefix,
+    /// The part, such as a domain or a cookie's name, must equal the text. Case and leading dots
+    /// are ignored.
+    Name,
+}
+
+fn edit_request_headers(request: &mut Request, stage: Stage) {
+    let is_before_authentication = stage == Stage::BeforeAuthentication;
     with_header_editor(request, |HeaderEditor { request, variables, lines }| {
         for header in lines
             .iter()
@@ -182,12 +200,20 @@ impl HeaderEditor<'_> {
     /// header is left as it is.
     fn rewritten_header(&mut self, name: &HeaderName, text: &str) -> Option<String> {
         if name == LOCATION {
-            self.rewrite_by_first_matching_directive(|lines| &lines.redirects, text, false)
+            self.rewrite_by_first_matching_directive(
+                |lines| &lines.redirects,
+                text,
+                Comparison::Prefix,
+            )
         } else if name == REFRESH {
             let (delay, url) = text.split_at(text.to_ascii_lowercase().find("url=")? + 4);
             Some(format!(
                 "{delay}{}",
-                self.rewrite_by_first_matching_directive(|lines| &lines.redirects, url, false)?
+                self.rewrite_by_first_matching_directive(
+                    |lines| &lines.redirects,
+                    url,
+                    Comparison::Prefix
+                )?
             ))
         } else {
             (name == SET_COOKIE).then(|| self.rewritten_cookie(text))
@@ -202,12 +228,12 @@ impl HeaderEditor<'_> {
                 "path" => self.rewrite_by_first_matching_directive(
                     |lines| &lines.cookie_paths,
                     value.trim(),
-                    false,
+                    Comparison::Prefix,
                 ),
                 "domain" => self.rewrite_by_first_matching_directive(
                     |lines| &lines.cookie_domains,
                     value.trim(),
-                    true,
+                    Comparison::Name,
                 ),
                 _ => None,
             };
@@ -217,7 +243,7 @@ impl HeaderEditor<'_> {
         }
         let mut rules = self.lines.iter().rev().flat_map(|lines| &lines.cookie_flags);
         let rule = rules.find(|(name, _)| {
-            self.strip_matching_pattern(name, name_of_pair(text), true).is_some()
+            self.strip_matching_pattern(name, name_of_pair(text), Comparison::Name).is_some()
         });
         for flag in rule.into_iter().flat_map(|(_, flags)| flags) {
             match parts
@@ -240,12 +266,13 @@ impl HeaderEditor<'_> {
         &mut self,
         rules: fn(&NginxBlockSettings) -> &[ReplacementRule],
         text: &str,
-        is_name: bool,
+        comparison: Comparison,
     ) -> Option<String> {
         let mut rules = self.lines.iter().rev().flat_map(|lines| rules(lines));
         let (to, rest) = rules.find_map(|rule| {
-            Some((&rule.to, self.strip_matching_pattern(&rule.from, text, is_name)?))
+            Some((&rule.to, self.strip_matching_pattern(&rule.from, text, comparison)?))
         })?;
+        let is_name = comparison == Comparison::Name;
         let dot = if is_name && text.starts_with('.') { "." } else { "" };
         Some([dot, &self.variables.render(self.request, to, None), rest].concat())
     }
@@ -253,13 +280,13 @@ impl HeaderEditor<'_> {
     /// Matches `text` against the pattern `search`, and returns `None` if it does not match. If the
     /// pattern is a plain prefix, the result is the rest of `text` after that prefix.
     ///
-    /// The result is the empty string if the pattern is a regular expression. It is also empty if
-    /// `is_name` is true, which means that the whole text must match.
+    /// The result is the empty string if the pattern is a regular expression. It is also empty for
+    /// `Comparison::Name`, because the whole text must match.
     fn strip_matching_pattern<'t>(
         &mut self,
         search: &SearchPattern,
         text: &'t str,
-        is_name: bool,
+        comparison: Comparison,
     ) -> Option<&'t str> {
         match search {
             SearchPattern::Regex(expression) => {
@@ -268,10 +295,9 @@ impl HeaderEditor<'_> {
             SearchPattern::Text(start) => {
                 let start = self.variables.render(self.request, start, None);
                 let [actual, wanted] = [text, &start].map(|name| name.trim_start_matches('.'));
-                if is_name {
-                    actual.eq_ignore_ascii_case(wanted).then_some("")
-                } else {
-                    text.strip_prefix(&start)
+                match comparison {
+                    Comparison::Name => actual.eq_ignore_ascii_case(wanted).then_some(""),
+                    Comparison::Prefix => text.strip_prefix(&start),
                 }
             }
         }

@@ -40,6 +40,14 @@ struct BackendForwarder<'a> {
     upload: Option<Arc<UploadProgress>>,
 }
 
+/// The form in which a request is sent to its backend.
+#[derive(Clone, Copy, PartialEq)]
+enum Form {
+    Original,
+    /// The request was a gRPC-Web call or a REST request.
+    ConvertedToGrpc,
+}
+
 pub(super) async fn forward_request(
     shared: &StateSharedByWorkers,
     exchange: &mut RequestResponseState,
@@ -169,7 +177,7 @@ impl BackendForwarder<'_> {
         {
             let body = web.convert_request(head, body).await?;
             return Ok(web.convert_response(
-                self.send_with_wake_up_and_breaker(exchange, body, true).await?,
+                self.send_with_wake_up_and_breaker(exchange, body, Form::ConvertedToGrpc).await?,
             ));
         }
         match self.policies.most_specific_setting(|policy| policy.transcoder.as_deref()) {
@@ -177,11 +185,12 @@ impl BackendForwarder<'_> {
                 let (binding, body) = transcoder.transcode_request(head, body).await?;
                 binding
                     .transcode_response(
-                        self.send_with_wake_up_and_breaker(exchange, body, true).await?,
+                        self.send_with_wake_up_and_breaker(exchange, body, Form::ConvertedToGrpc)
+                            .await?,
                     )
                     .await
             }
-            _ => self.send_with_wake_up_and_breaker(exchange, body, false).await,
+            _ => self.send_with_wake_up_and_breaker(exchange, body, Form::Original).await,
         }
     }
 
@@ -189,7 +198,7 @@ impl BackendForwarder<'_> {
         &self,
         exchange: &mut RequestResponseState,
         body: Body,
-        is_converted: bool,
+        form: Form,
     ) -> Result<Response<Body>, RequestRefusal> {
         let state = &self.shared.filters;
         let scale_to_zero =
@@ -218,7 +227,7 @@ impl BackendForwarder<'_> {
             state.check_circuit_breaker(circuit, settings, &mut exchange.grant)?;
         }
         let mut call = self.prepare_call(&exchange.request);
-        if is_converted {
+        if form == Form::ConvertedToGrpc {
             call.passes_resets = false;
             call.origin = None;
         }

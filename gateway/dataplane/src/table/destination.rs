@@ -11,7 +11,7 @@ use super::{Address, Backend, Endpoints, Match, Policy, Route, Routes, StreamRou
 #[derive(Clone, Default)]
 pub struct Destination {
     /// The application protocol that the port declares.
-    pub speaks: AppProtocol,
+    pub app_protocol: AppProtocol,
     /// The HTTP routes, indexed under the empty host name, which matches every host. If this is
     /// `None`, all requests use `route`.
     pub routes: Option<Arc<Routes>>,

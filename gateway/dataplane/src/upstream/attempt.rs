@@ -113,7 +113,9 @@ impl UpstreamCall<'_> {
     /// Returns whether the mesh proxy reserves the connection to the backend for this request's
     /// client. Such a connection closes together with the client's own connection.
     pub(super) fn is_connection_reserved_for_client(&self) -> bool {
-        self.origin.is_some_and(|origin| origin.has_own_server_connection(self.wants_http2()))
+        let version =
+            if self.wants_http2() { http::Version::HTTP_2 } else { http::Version::HTTP_11 };
+        self.origin.is_some_and(|origin| origin.has_own_server_connection(version))
     }
 
     pub(super) fn wants_http2(&self) -> bool {

@@ -251,8 +251,9 @@ impl<'a> UpstreamCall<'a> {
             let next_attempt = retry_body.and_then(|body| {
                 // By default, the mesh proxy repeats a request only if a stale connection from its
                 // own pool may have caused the failure. Configured retries change this.
-                let is_tied =
-                    self.origin.is_some_and(|origin| origin.has_own_server_connection(false));
+                let is_tied = self
+                    .origin
+                    .is_some_and(|origin| origin.has_own_server_connection(http::Version::HTTP_11));
                 let may_be_stale =
                     reused && !is_tied && outcome != AttemptOutcome::Broken { reused: false };
                 let is_idempotent =

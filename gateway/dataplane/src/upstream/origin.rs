@@ -59,8 +59,8 @@ impl ProxiedClientState {
     /// The connections are never tied if the client is another mesh proxy that uses a pooled HTTP/1
     /// connection. That pooled connection outlives the connections to the server, which may each
     /// close after one request.
-    pub(crate) fn has_own_server_connection(&self, is_http2: bool) -> bool {
-        self.is_direct && (is_http2 || !self.is_trunk.load(Relaxed))
+    pub(crate) fn has_own_server_connection(&self, version: http::Version) -> bool {
+        self.is_direct && (version == http::Version::HTTP_2 || !self.is_trunk.load(Relaxed))
     }
 
     /// Forwards a reset from the client: its HTTP/1 connections to the server will send a TCP reset

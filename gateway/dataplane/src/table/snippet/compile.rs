@@ -44,6 +44,13 @@ pub struct Note {
     pub closes: bool,
 }
 
+/// The place of a block in its snippet. Only the top level may contain `location` blocks.
+#[derive(Clone, Copy, PartialEq)]
+enum Nesting {
+    Top,
+    Inner,
+}
+
 impl Compiler {
     /// Parses and compiles a piece of nginx configuration from an Ingress annotation.
     pub fn compile_text(&mut self, text: &str, context: Context) -> Snippet {
@@ -58,7 +65,7 @@ impl Compiler {
     /// Compiles directives that are already parsed.
     pub fn compile(&mut self, directives: &[Directive], context: Context) -> Snippet {
         self.declare_all_variables(directives);
-        self.compile_block(directives, context as u8, true)
+        self.compile_block(directives, context as u8, Nesting::Top)
     }
 
     /// Declares all variables that the directives set. This is done first, because a variable may
@@ -72,7 +79,7 @@ impl Compiler {
         }
     }
 
-    fn compile_block(&mut self, directives: &[Directive], depth: u8, is_top: bool) -> Snippet {
+    fn compile_block(&mut self, directives: &[Directive], depth: u8, nesting: Nesting) -> Snippet {
         let mut snippet = Snippet::default();
         let mut lines = NginxBlockSettings { depth, ..NginxBlockSettings::default() };
         let mut limit_except_steps = Vec::new();
@@ -87,7 +94,7 @@ impl Compiler {
                     );
                     Ok(())
                 }
-                (["location", place @ ..], Some(inner)) if is_top => {
+                (["location", place @ ..], Some(inner)) if nesting == Nesting::Top => {
                     self.parse_location_match(place).map(|place| {
                         let content = self.compile_location_content(inner, depth + 1);
                         snippet.locations.push((place, content));
@@ -130,7 +137,7 @@ impl Compiler {
     /// People use such blocks to hide a path, because nginx then looks for local files instead of
     /// calling the backend.
     fn compile_location_content(&mut self, directives: &[Directive], depth: u8) -> Snippet {
-        let mut snippet = self.compile_block(directives, depth, false);
+        let mut snippet = self.compile_block(directives, depth, Nesting::Inner);
         let proxying_prefixes = ["proxy_", "grpc_", "allow", "limit_except"];
         let is_meant_to_proxy = directives.iter().any(|directive| {
             proxying_prefixes.iter().any(|prefix| directive.name().starts_with(prefix))
@@ -186,7 +193,7 @@ impl Compiler {
                 value,
                 test,
                 negated,
-                then: self.compile_block(inner, depth + 1, false),
+                then: self.compile_block(inner, depth + 1, Nesting::Inner),
             })),
             Err(error) if inner.iter().any(Directive::may_guard) => Err(error),
             Err(error) => {

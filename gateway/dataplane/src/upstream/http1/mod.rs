@@ -400,7 +400,8 @@ impl Connection {
         if !self.keeps_alive || is_spent || !self.input.is_empty() {
             return;
         }
-        if let Some(origin) = self.origin.take_if(|origin| origin.has_own_server_connection(false))
+        if let Some(origin) =
+            self.origin.take_if(|origin| origin.has_own_server_connection(http::Version::HTTP_11))
         {
             *origin.dedicated_connection.lock() = Some(self.into_stream());
             return;

@@ -26,7 +26,7 @@ impl MeshFixture {
         let ends = start_two_hops(listener.local_addr().unwrap());
         *ends[0].pod.is_direct.lock() = path == AccessPath::Address;
         for end in &ends {
-            Arc::make_mut(&mut end.pod.destination.lock()).speaks = AppProtocol::Http;
+            Arc::make_mut(&mut end.pod.destination.lock()).app_protocol = AppProtocol::Http;
         }
         Self { hops: ends, listener, path }
     }

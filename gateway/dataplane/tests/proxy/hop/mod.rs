@@ -374,7 +374,7 @@ async fn no_connection_of_a_deleted_pod_holds_up_a_drain() {
 #[tokio::test]
 async fn trunks_outlive_their_clients_and_end_without_a_failed_request() {
     let [outbound, mut inbound] = start_two_hops(echo_backend().await);
-    Arc::make_mut(&mut outbound.pod.destination.lock()).speaks = AppProtocol::Http;
+    Arc::make_mut(&mut outbound.pod.destination.lock()).app_protocol = AppProtocol::Http;
     let post = async || {
         let answer = send_request_to(outbound.address(), "POST /\nconnection: close\n\nbody").await;
         assert_eq!(

@@ -204,7 +204,8 @@ impl Http1Server<'_> {
         };
         tokio::select! {
             biased;
-            server_event = session.origin.wait_for_server_activity(), if session.origin.has_own_server_connection(false) => server_event?,
+            server_event = session.origin.wait_for_server_activity(),
+                if session.origin.has_own_server_connection(http::Version::HTTP_11) => server_event?,
             read = requests.read_more() => return Ok(if read? { NextConnectionStep::Request } else { NextConnectionStep::Close }),
             closed = closing => return closed,
         }
@@ -255,7 +256,7 @@ impl Http1Server<'_> {
         // Keep the idle connection to the server only under two conditions: it is reserved for this
         // one client, and the server has sent no unexpected bytes on it.
         origin.dedicated_connection.lock().take_if(|upstream| {
-            !origin.has_own_server_connection(false) || !upstream.early.is_empty()
+            !origin.has_own_server_connection(http::Version::HTTP_11) || !upstream.early.is_empty()
         });
         let verbatim = head.extensions.remove::<OriginalHeaderLayout>();
         if verbatim.is_none() && head.status == CLIENT_CLOSED {

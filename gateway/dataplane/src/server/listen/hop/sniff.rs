@@ -40,7 +40,7 @@ pub(super) async fn sniff_protocol(
     let destination = session.destination(&connection.peer);
     let may_be_mesh = session.side != Side::Outbound && connection.peer.identity.is_none();
     let is_trunk = session.origin.is_trunk.load(Relaxed);
-    let may_be_http = destination.speaks != AppProtocol::Opaque;
+    let may_be_http = destination.app_protocol != AppProtocol::Opaque;
     if !may_be_mesh && !may_be_http {
         return Some((DetectedProtocol::Opaque, None));
     }
@@ -51,7 +51,7 @@ pub(super) async fn sniff_protocol(
     let first_byte_wait = match session.side {
         Side::Inbound { expects_mesh: true } if may_be_mesh => long_timeout / 2,
         _ if is_trunk => long_timeout,
-        _ if destination.speaks == AppProtocol::Http => SHORT_TIMEOUT,
+        _ if destination.app_protocol == AppProtocol::Http => SHORT_TIMEOUT,
         _ => FIRST_BYTE_WAIT,
     };
     let detection_timeout =
@@ -86,7 +86,7 @@ pub(super) async fn sniff_protocol(
         has_failed = !upstream.read_first_server_bytes().await;
         if has_failed {
             sleep(wait_after_upstream_failure(connection, &destination, &upstream)).await;
-        } else if destination.speaks != AppProtocol::Opaque
+        } else if destination.app_protocol != AppProtocol::Opaque
             && detect::is_http2_server(upstream.first_server_bytes())
         {
             // The server speaks HTTP/2, as gRPC servers do, and has sent its SETTINGS frame first.

@@ -130,7 +130,7 @@ pub(super) fn check_raw_tcp_allowed(
     let destination = session.destination(&connection.peer);
     let guards = Guards(&destination.policies);
     guards.admit_stream(&connection.peer.caller()).map_err(io::Error::other)?;
-    if destination.speaks == AppProtocol::Http && guards.judges_requests() {
+    if destination.app_protocol == AppProtocol::Http && guards.judges_requests() {
         return Err(io::Error::other(
             "opaque TCP is not allowed, because the port is declared as HTTP and its policies \
              must check each request",

@@ -19,8 +19,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use http::request::Parts;
-use rule::HttpRequestView;
 pub use rule::{Attribute, Field, Rule};
+use rule::{HttpRequestView, InDoubt};
 use serde_json::Value;
 
 use super::Access;
@@ -165,8 +165,8 @@ impl<'a> Guards<'a> {
     /// real request. Use this only to explain the configuration, and never to admit traffic.
     pub fn may_admit(self, caller: &Caller<'_>) -> Result<(), Denial> {
         self.check_mode_and_address(caller)?;
-        let denies = |rule: &Rule| rule.matches_client_and_request(caller, None, false);
-        let allows = |rule: &Rule| rule.matches_client_and_request(caller, None, true);
+        let denies = |rule: &Rule| rule.matches_client_and_request(caller, None, InDoubt::Misses);
+        let allows = |rule: &Rule| rule.matches_client_and_request(caller, None, InDoubt::Matches);
         self.check_deny_and_allow_rules(&denies, &allows)
     }
 

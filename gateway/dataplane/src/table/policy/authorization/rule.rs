@@ -76,6 +76,22 @@ pub(super) struct HttpRequestView<'a> {
     pub(super) claims: &'a Value,
 }
 
+/// The result of checking an attribute that is unknown or ambiguous.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum InDoubt {
+    Matches,
+    Misses,
+}
+
+impl InDoubt {
+    fn opposite(self) -> Self {
+        match self {
+            Self::Matches => Self::Misses,
+            Self::Misses => Self::Matches,
+        }
+    }
+}
+
 impl Rule {
     /// Creates a rule that matches if the attribute has one of `values` and none of `not_values`.
     /// An empty `values` accepts any value. A text value may begin or end with the wildcard `*`.
@@ -121,7 +137,7 @@ impl Rule {
         caller: &Caller<'_>,
         http: Option<&HttpRequestView<'_>>,
     ) -> bool {
-        self.matches_client_and_request(caller, http, true)
+        self.matches_client_and_request(caller, http, InDoubt::Matches)
     }
 
     pub(super) fn matches_as_allow_rule(
@@ -130,7 +146,7 @@ impl Rule {
         http: Option<&HttpRequestView<'_>>,
     ) -> bool {
         (http.is_some() || !self.uses_attribute(Attribute::needs_http))
-            && self.matches_client_and_request(caller, http, false)
+            && self.matches_client_and_request(caller, http, InDoubt::Misses)
     }
 
     pub(super) fn uses_attribute(&self, test: impl Fn(&Attribute) -> bool + Copy) -> bool {
@@ -143,13 +159,12 @@ impl Rule {
         }
     }
 
-    /// Returns whether the rule matches. If an attribute is unknown or ambiguous, `in_doubt` is
-    /// used as the result of checking that attribute.
+    /// Returns whether the rule matches.
     pub(super) fn matches_client_and_request(
         &self,
         caller: &Caller<'_>,
         http: Option<&HttpRequestView<'_>>,
-        in_doubt: bool,
+        in_doubt: InDoubt,
     ) -> bool {
         match self {
             Self::All(parts) => {
@@ -158,8 +173,10 @@ impl Rule {
             Self::Any(parts) => {
                 parts.iter().any(|part| part.matches_client_and_request(caller, http, in_doubt))
             }
-            Self::Not(part) => !part.matches_client_and_request(caller, http, !in_doubt),
-            Self::Field(field) => field.try_match_call(caller, http).unwrap_or(in_doubt),
+            Self::Not(part) => !part.matches_client_and_request(caller, http, in_doubt.opposite()),
+            Self::Field(field) => {
+                field.try_match_call(caller, http).unwrap_or(in_doubt == InDoubt::Matches)
+            }
         }
     }
 }
