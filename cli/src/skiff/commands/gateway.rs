@@ -59,7 +59,7 @@ pub(crate) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
         token: args.token,
         access_log: !args.no_access_log,
     };
-    let outcome = control::run_until_moved(client, config, Box::pin(stop)).await;
+    let outcome = control::run(client, config, Box::pin(stop)).await;
     // If the node's IP addresses have changed, the gateway must restart with the new addresses. It
     // does so without exiting, because an exit counts as a crash, and each crash lengthens the
     // container's restart back-off.

@@ -34,9 +34,7 @@ pub(super) fn find_path_conflicts(
         // objects that come earlier in the list as older.
         object.put(&["metadata", "creationTimestamp"], Value::Null);
     }
-    let mut input = Input::default();
-    input.objects = objects;
-    input.now = skiff_util::clock::now().as_second();
+    let input = Input { objects, now: skiff_util::clock::now().as_second(), ..Input::default() };
     let conflicts =
         check(&input).findings.into_iter().filter(|finding| finding.reason == PATH_CONFLICT_REASON);
     conflicts.map(|finding| (finding.object, finding.message)).collect()

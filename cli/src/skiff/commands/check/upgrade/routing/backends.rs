@@ -145,10 +145,10 @@ fn of_filter(filter: &Filter) -> Option<&Upstream> {
 
 fn of_policies(policies: &[Arc<Policy>]) -> Vec<&Upstream> {
     let mut upstreams = Vec::new();
-    for traffic in policies.iter().filter_map(|policy| policy.traffic.as_deref()) {
-        upstreams.extend(traffic.servers());
-        upstreams.extend(traffic.edits.default_backend.as_ref());
-        upstreams.extend(traffic.edits.mirror.as_ref().map(|mirror| &mirror.upstream));
+    for policy in policies {
+        upstreams.extend(policy.servers());
+        upstreams.extend(policy.edits.default_backend.as_ref());
+        upstreams.extend(policy.edits.mirror.as_ref().map(|mirror| &mirror.upstream));
     }
     upstreams
 }
