@@ -10,7 +10,7 @@
 //! | [`read_raw`] | raw messages | not an integer | the last value |
 //! | [`read_typed`] | a struct | not an integer | objects are merged |
 //!
-//! This crate supports at most 128 levels of nesting, whereas Go accepts 10,000.
+//! These functions support at most 128 levels of nesting, whereas Go accepts 10,000.
 
 mod binary;
 mod typed;

@@ -5,13 +5,13 @@
 //! changes. For example, `0440` is an octal number, `yes` is a boolean, `<<` merges objects, and
 //! every key becomes a string.
 //!
-//! In this crate, the module `events` parses a text, and `tree` builds the nodes and enforces size
-//! limits. `scalar` determines the type of each scalar, and `node` converts the nodes to JSON.
-//! After a failure, [`mistakes`] explains what is wrong with a file.
+//! The module `events` parses a text, and `tree` builds the nodes and enforces size limits.
+//! `scalar` determines the type of each scalar, and `node` converts the nodes to JSON. After a
+//! failure, [`mistakes`] explains what is wrong with a file.
 //!
 //! There are two differences from Kubernetes. Where one document is expected, Kubernetes ignores
-//! further documents, but this crate rejects them unless they are empty. This crate also accepts a
-//! few valid texts that Kubernetes rejects, such as `[a?b]`.
+//! further documents, but Skiff rejects them unless they are empty. Skiff also accepts a few
+//! valid texts that Kubernetes rejects, such as `[a?b]`.
 
 mod events;
 mod mask;
@@ -57,15 +57,15 @@ const MAX_WHITESPACE_RUN_BYTES: usize = 10_000;
 /// Parses a single document in YAML or JSON. If a key is repeated, its last value is used.
 pub fn read(text: &str) -> Result<Value, Error> {
     if (looks_like_json_object(text) || text.trim_start().starts_with('['))
-        && let Ok(value) = skiff_text::json::read(text.as_bytes())
+        && let Ok(value) = crate::json::read(text.as_bytes())
     {
         return Ok(value);
     }
     ParsedYaml::parse(text, TreeSize::size_limit_for_user_file(text))?.single_document()?.to_value()
 }
 
-/// Parses a single document by the rules of YAML 1.2, as released versions of Skiff do. With these
-/// rules, `yes`, `0440` and `1_000` are strings.
+/// Parses a single document by the rules of YAML 1.2, in which `yes`, `0440` and `1_000` are
+/// strings. The manifest of a running static pod may be valid only by these rules.
 pub fn read_as_1_2(text: &str) -> Result<Value, Error> {
     ParsedYaml::parse_with_yaml_dialect(
         text,
@@ -94,7 +94,7 @@ pub fn read_all_as_kustomize(text: &str) -> Result<Vec<Value>, Error> {
 
 fn read_documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
     if looks_like_json_object(text)
-        && let Ok(values) = skiff_text::json::read_all(text.as_bytes())
+        && let Ok(values) = crate::json::read_all(text.as_bytes())
     {
         return Ok(values);
     }
@@ -108,7 +108,7 @@ fn read_documents(text: &str, dialect: Dialect) -> Result<Vec<Value>, Error> {
         // A JSON patch may contain escape sequences that YAML rejects, so try to parse the text as
         // JSON.
         Err(error) => {
-            return skiff_text::json::read(text.as_bytes()).map(|list| vec![list]).or(Err(error));
+            return crate::json::read(text.as_bytes()).map(|list| vec![list]).or(Err(error));
         }
     };
     tree.documents.iter().filter(|node| !node.is_null()).map(|node| node.to_value()).collect()

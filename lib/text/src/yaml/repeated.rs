@@ -25,7 +25,7 @@ pub(crate) fn missing_separator_error(line: usize, key: &str) -> Error {
 /// Returns the error for the first repeated key in a sequence of JSON values. The search ends at
 /// the first syntax error.
 pub(crate) fn find_in_json(text: &str) -> Option<Error> {
-    let json = skiff_text::json::well_formed(text.as_bytes());
+    let json = crate::json::well_formed(text.as_bytes());
     let mut parser = serde_json::Deserializer::from_slice(&json);
     let repeated = OnceCell::new();
     while parser.end().is_err() {

@@ -143,7 +143,7 @@ fn parse_integer(text: &str) -> Option<i128> {
 /// Decodes base64 into a string. Each byte that is not valid UTF-8 becomes U+FFFD, as in Go's JSON
 /// encoder.
 fn decode_binary_scalar(text: &str) -> Option<String> {
-    Some(skiff_text::json::lossy(&skiff_text::json::base64(text)?).into_owned())
+    Some(crate::json::lossy(&crate::json::base64(text)?).into_owned())
 }
 
 /// Formats a float that is used as a key, in the same way as Go's format `%g`.

@@ -6,7 +6,7 @@
 //! binary's path and the necessary flags to them. Other commands are left unchanged, because they
 //! are often meant for another machine.
 //!
-//! This crate reads the process's arguments, environment variables and user. It runs no commands.
+//! This module reads the process's arguments, environment variables and user. It runs no commands.
 
 mod scope;
 mod shell;

@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
-use skiff_util::files::is_same_place;
+use crate::files::is_same_place;
 
 /// The directories in which sudo looks for binaries on every Linux distribution.
 const SUDO_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";

@@ -1,7 +1,8 @@
 //! Prints the output of `skiff` and `skiffctl`.
 //!
-//! This crate's macros, such as `println!`, replace the standard macros in a crate that imports it
-//! with `#[macro_use]`. So a new command gets the following behaviour without asking for it.
+//! This module defines macros such as `println!`. They replace the standard macros in a crate that
+//! imports `skiff_util` with `#[macro_use]`. So a new command gets the following behaviour without
+//! asking for it.
 //!
 //! Control characters are printed as visible text (see [`escape_controls`]). This also applies to a
 //! pipe, because its reader is often `grep` or `head` in a terminal. Only [`write_raw`] prints text
@@ -86,7 +87,7 @@ pub fn print_styled(pieces: &[(Style, &str)]) -> io::Result<()> {
 /// Prints a line that consists of pieces in several styles to standard error. Commands in the text
 /// are completed, as in [`write_error`].
 pub fn print_styled_error(pieces: &[(Style, &str)]) {
-    let texts = Vec::from_iter(pieces.iter().map(|(_, text)| skiff_util::advice::complete(text)));
+    let texts = Vec::from_iter(pieces.iter().map(|(_, text)| crate::advice::complete(text)));
     let pieces = pieces.iter().zip(&texts).map(|((style, _), text)| (*style, &**text));
     write_error_raw(&format_line(&Vec::from_iter(pieces), has_colours(&io::stderr())));
 }
@@ -101,7 +102,7 @@ pub fn overwrite_error_line(text: &str) {
 /// is printed unchanged, because a script may read it.
 pub fn print_advice(line: &str) {
     match io::stdout().is_terminal() {
-        true => write(&format!("{}\n", skiff_util::advice::complete(line))),
+        true => write(&format!("{}\n", crate::advice::complete(line))),
         false => write(&format!("{line}\n")),
     }
 }
@@ -117,7 +118,7 @@ pub fn report_if_piped(message: &str) {
 /// Writes a message to standard error. The message may suggest a command in backticks. `sudo` and
 /// flags such as `--data-dir` are added where needed, so that the user can paste the command.
 pub fn write_error(message: &str) {
-    write_error_verbatim(&skiff_util::advice::complete(message));
+    write_error_verbatim(&crate::advice::complete(message));
 }
 
 /// Writes text to standard error, without completing its commands.

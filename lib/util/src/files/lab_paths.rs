@@ -71,7 +71,7 @@ impl LabPaths {
     /// Reads the paths of the lab in `lab_dir`.
     pub fn read(lab_dir: &Path) -> io::Result<Self> {
         let text = match fs::read_to_string(lab_dir.join(SHARED_PATHS_FILE)) {
-            // A lab from an earlier release has no such file. Its pods have their files at the
+            // A lab that Skiff 0.1.6 created has no such file. Its pods have their files at the
             // computer's real paths, and must still find them.
             Err(error) if error.kind() == io::ErrorKind::NotFound => "/".to_owned(),
             read => read?,

@@ -3,15 +3,11 @@
 //!
 //! By default, glibc returns only the free memory at the end of an arena. A burst of allocations
 //! leaves free blocks between blocks that are still in use. So [`record_work`] counts allocated
-//! bytes, and calls [`trim`] when the burst is over. With a C library other than glibc, this crate
+//! bytes, and calls [`trim`] when the burst is over. With a C library other than glibc, this module
 //! sets no limit and trims nothing.
-
-mod compat;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-
-pub use compat::{Allocator, with_thread_cache};
 
 /// Callers report their short-lived allocations to `record_work`. When these add up to this many
 /// bytes, a background thread starts. It waits until the process is quiet again, and may then

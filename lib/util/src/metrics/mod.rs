@@ -35,7 +35,7 @@ pub fn registered(registry: &Registry) -> String {
 }
 
 /// Returns the metric families in Prometheus' text format, one after the other. The texts that this
-/// crate produces may be concatenated into one page.
+/// module produces may be concatenated into one page.
 pub fn page(families: impl IntoIterator<Item = Family>) -> String {
     families.into_iter().flat_map(|family| [family.header, family.samples]).collect()
 }

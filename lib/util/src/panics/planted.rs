@@ -1,4 +1,4 @@
-//! Lets tests inject panics, to show that the released binary survives a bug. An injected panic is
+//! Lets tests inject panics, to show that the real binary survives a bug. An injected panic is
 //! called a planted panic.
 //!
 //! The environment variable `SKIFF_TEST_PANICS=pod=shop/web,request=/secrets/x` plants one panic

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use skiff_util::metrics::Family;
+use crate::metrics::Family;
 
 /// The name of the metric that counts caught panics.
 pub const METRIC: &str = "skiff_panics_total";
@@ -41,7 +41,6 @@ impl Work {
 /// Secret, so it appears only in the log and not in this error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a bug in Skiff caused a panic; see Skiff's log for the details")]
-#[non_exhaustive]
 pub struct Panicked;
 
 impl Panicked {

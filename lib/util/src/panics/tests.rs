@@ -14,7 +14,7 @@ async fn a_panic_that_is_passed_on_counts_once() {
         std::panic::resume_unwind(job.await.unwrap_err().into_panic())
     });
     assert!(owner.await.is_err());
-    let page = skiff_util::metrics::page([metric()]);
+    let page = crate::metrics::page([metric()]);
     assert!(page.contains("skiff_panics_total{work=\"pod\"} 1\n"), "{page}");
 }
 
