@@ -19,7 +19,6 @@ mod node;
 mod scalar;
 mod tree;
 
-mod config;
 mod encoding;
 mod error;
 mod repeated;
@@ -32,7 +31,6 @@ mod tests;
 
 use serde_json::Value;
 
-pub use config::write_config;
 pub use encoding::decode;
 pub use error::Error;
 pub use node::{Content, Node};
