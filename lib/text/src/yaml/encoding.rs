@@ -1,30 +1,24 @@
 //! Decodes text files in the encodings that common editors and shells produce.
 
+use encoding_rs::{Encoding, UTF_8};
+
 use crate::yaml::Error;
 
 /// Decodes a text in UTF-8, or in UTF-16 with a byte order mark, which PowerShell's `>` writes. The
 /// byte order mark is removed.
 pub fn decode(bytes: &[u8]) -> Result<String, Error> {
-    let to_code_unit: fn([u8; 2]) -> u16 = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => {
-            let text = str::from_utf8(bytes).map_err(|error| Error {
-                hint: Some("save the file as UTF-8, or retype the special character".into()),
-                ..Error::at_byte_offset(bytes, error.valid_up_to(), "invalid UTF-8")
-            })?;
-            return Ok(text.strip_prefix('\u{feff}').unwrap_or(text).to_owned());
-        }
-    };
-    let (pairs, odd_byte) = bytes[2..].as_chunks::<2>();
-    let units: Vec<u16> = pairs.iter().copied().map(to_code_unit).collect();
-    match String::from_utf16(&units) {
-        Ok(text) if odd_byte.is_empty() => Ok(text),
-        _ => Err(Error::new(
-            1,
-            "the text begins with a UTF-16 byte order mark, but is not valid UTF-16",
-        )),
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    if !is_malformed {
+        return Ok(text.into_owned());
     }
+    if encoding != UTF_8 {
+        let why = "the text begins with a UTF-16 byte order mark, but is not valid UTF-16";
+        return Err(Error::new(1, why));
+    }
+    Err(Error {
+        hint: Some("save the file as UTF-8, or retype the special character".into()),
+        ..Error::at_byte_offset(bytes, Encoding::utf8_valid_up_to(bytes), "invalid UTF-8")
+    })
 }
 
 #[cfg(test)]
@@ -47,8 +41,19 @@ mod tests {
         ] {
             assert_eq!(decode(&bytes).unwrap(), text);
         }
-        for bytes in [&b"\xff\xfea"[..], b"\xff\xfe\x00\xd8", b"a: \xe4"] {
-            assert!(decode(bytes).is_err(), "{bytes:?}");
+    }
+
+    #[test]
+    fn bytes_that_are_not_text_are_an_error_with_the_cause() {
+        let cases: [(&[u8], &str); 4] = [
+            (b"\xff\xfea", "not valid UTF-16"),
+            (b"\xff\xfe\x00\xd8", "not valid UTF-16"),
+            (b"a: \xe4", "line 1: invalid UTF-8 (save the file as UTF-8"),
+            (b"\xef\xbb\xbfa:\n b: \xe4\nc:", "line 2: invalid UTF-8"),
+        ];
+        for (bytes, cause) in cases {
+            let error = decode(bytes).unwrap_err().to_string();
+            assert!(error.contains(cause), "{bytes:?}: {error}");
         }
     }
 }
