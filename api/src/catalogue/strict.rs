@@ -1,13 +1,8 @@
 //! Finds duplicate and unknown fields in a JSON request body, for strict field validation.
-//!
-//! `serde_json::Value` silently keeps only the last of two equal keys, and it loses the order of
-//! the keys. So this module parses the bytes a second time, with a visitor that looks only at the
-//! key names.
 
 use std::collections::HashSet;
-use std::fmt;
 
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use skiff_text::json::{AfterKey, visit_keys};
 
 use crate::shape::truncate_path;
 
@@ -70,107 +65,23 @@ pub fn duplicate_field(path: &str) -> String {
 
 fn find_field_problems(body: &[u8], unknown: &HashSet<&str>) -> Vec<(FieldProblem, String)> {
     let mut found = Vec::new();
-    let mut path = String::new();
-    let body = skiff_text::json::well_formed(body);
-    let mut json = serde_json::Deserializer::from_slice(&body);
-    let visitor = FieldProblemVisitor { path: &mut path, found: &mut found, unknown };
-    if visitor.deserialize(&mut json).is_err() {
-        return Vec::new();
-    }
-    found
-}
-
-struct FieldProblemVisitor<'a> {
-    path: &'a mut String,
-    found: &'a mut Vec<(FieldProblem, String)>,
-    unknown: &'a HashSet<&'a str>,
-}
-
-impl FieldProblemVisitor<'_> {
-    /// Returns a visitor for the nested value at the current path. The new visitor shares this
-    /// visitor's state.
-    fn nested_visitor(&mut self) -> FieldProblemVisitor<'_> {
-        FieldProblemVisitor { path: self.path, found: self.found, unknown: self.unknown }
-    }
-}
-
-impl<'de> DeserializeSeed<'de> for FieldProblemVisitor<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        deserializer.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for FieldProblemVisitor<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("any JSON value")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<(), A::Error> {
-        let mut seen = HashSet::new();
-        let mut reported = HashSet::new();
-        let parent_path_len = self.path.len();
-        while let Some(key) = map.next_key::<String>()? {
-            if parent_path_len > 0 {
-                self.path.push('.');
-            }
-            self.path.push_str(&key);
-            let is_duplicate = !seen.insert(key.clone());
-            if self.unknown.contains(truncate_path(self.path)) {
-                if !is_duplicate && self.found.len() < MAX_REPORTED_FIELDS {
-                    self.found.push((FieldProblem::Unknown, truncate_path(self.path).to_owned()));
-                }
-                map.next_value::<IgnoredAny>()?;
-            } else {
-                if is_duplicate && self.found.len() < MAX_REPORTED_FIELDS && reported.insert(key) {
-                    self.found.push((FieldProblem::Duplicate, truncate_path(self.path).to_owned()));
-                }
-                map.next_value_seed(self.nested_visitor())?;
-            }
-            self.path.truncate(parent_path_len);
+    let visited = visit_keys(body, &mut |key| {
+        let path = truncate_path(key.path);
+        let is_unknown = unknown.contains(path);
+        // Report each problem only once, however often its key is repeated.
+        let problem = match (is_unknown, key.repetitions) {
+            (true, 0) => Some(FieldProblem::Unknown),
+            (false, 1) => Some(FieldProblem::Duplicate),
+            _ => None,
+        };
+        if let Some(problem) = problem
+            && found.len() < MAX_REPORTED_FIELDS
+        {
+            found.push((problem, path.to_owned()));
         }
-        Ok(())
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(mut self, mut seq: A) -> Result<(), A::Error> {
-        let parent_path_len = self.path.len();
-        for index in 0.. {
-            self.path.push_str(&format!("[{index}]"));
-            let next = seq.next_element_seed(self.nested_visitor())?;
-            self.path.truncate(parent_path_len);
-            if next.is_none() {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    fn visit_bool<E>(self, _: bool) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_i64<E>(self, _: i64) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_u64<E>(self, _: u64) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_f64<E>(self, _: f64) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_str<E>(self, _: &str) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_unit<E>(self) -> Result<(), E> {
-        Ok(())
-    }
+        if is_unknown { AfterKey::Skip } else { AfterKey::Enter }
+    });
+    if visited.is_ok() { found } else { Vec::new() }
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@
 //! These functions support at most 128 levels of nesting, whereas Go accepts 10,000.
 
 mod binary;
+mod keys;
 mod typed;
 mod unicode;
 
@@ -20,6 +21,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Deserializer, Result, Value};
 
 pub use binary::{base64, bytes};
+pub use keys::{AfterKey, Key, visit_keys};
 pub use unicode::{lossy, well_formed};
 
 /// Parses JSON that has no Go struct in Kubernetes, such as a custom resource or a manifest in

@@ -3,12 +3,7 @@
 //! Kubernetes keeps only the last value of such a key, so the user loses the first value without a
 //! word. A key that overrides an entry of a merge (`<<`) is intended, and does not count.
 
-use std::cell::OnceCell;
-use std::collections::HashSet;
-use std::fmt;
-
-use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
-
+use crate::json::{AfterKey, visit_keys};
 use crate::yaml::Error;
 
 /// Builds the error for a `key` that is repeated at `line`.
@@ -25,77 +20,17 @@ pub(crate) fn missing_separator_error(line: usize, key: &str) -> Error {
 /// Returns the error for the first repeated key in a sequence of JSON values. The search ends at
 /// the first syntax error.
 pub(crate) fn find_in_json(text: &str) -> Option<Error> {
-    let json = crate::json::well_formed(text.as_bytes());
-    let mut parser = serde_json::Deserializer::from_slice(&json);
-    let repeated = OnceCell::new();
-    while parser.end().is_err() {
-        if let Err(error) = KeyChecker(&repeated).deserialize(&mut parser) {
-            return repeated.get().map(|key| repeated_key_error(error.line(), key));
+    let mut repeated = None;
+    let visited = visit_keys(text.as_bytes(), &mut |key| {
+        if key.repetitions == 0 {
+            return AfterKey::Enter;
         }
-    }
-    None
-}
-
-/// Walks through a JSON value. At the first repeated key, it stores the key and fails, because only
-/// the parser's error has the line number.
-#[derive(Clone, Copy)]
-struct KeyChecker<'a>(&'a OnceCell<String>);
-
-impl<'de> DeserializeSeed<'de> for KeyChecker<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<(), D::Error> {
-        parser.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for KeyChecker<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("any JSON value")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
-        let mut seen = HashSet::new();
-        while let Some(key) = object.next_key::<String>()? {
-            if let Some(repeated) = seen.replace(key) {
-                self.0.get_or_init(|| repeated);
-                return Err(de::Error::custom("repeated key"));
-            }
-            object.next_value_seed(self)?;
-        }
-        Ok(())
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        while list.next_element_seed(self)?.is_some() {}
-        Ok(())
-    }
-
-    fn visit_bool<E>(self, _: bool) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_i64<E>(self, _: i64) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_u64<E>(self, _: u64) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_f64<E>(self, _: f64) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_str<E>(self, _: &str) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_unit<E>(self) -> Result<(), E> {
-        Ok(())
-    }
+        repeated = Some(key.name.to_owned());
+        // Only the parser's error has the line number.
+        AfterKey::Fail
+    });
+    let line = visited.err()?.line();
+    Some(repeated_key_error(line, &repeated?))
 }
 
 #[cfg(test)]
