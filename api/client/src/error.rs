@@ -27,9 +27,7 @@ pub fn chain(error: &(dyn Error + 'static)) -> String {
 pub fn is_namespace_terminating(error: &kube::Error) -> bool {
     let kube::Error::Api(status) = error else { return false };
     let mut causes = status.details.iter().flat_map(|details| &details.causes);
-    status.code == 403
-        && (status.message.contains("being terminated")
-            || causes.any(|cause| cause.reason == "NamespaceTerminating"))
+    status.code == 403 && causes.any(|cause| cause.reason == "NamespaceTerminating")
 }
 
 #[cfg(test)]

@@ -38,7 +38,6 @@
 
 mod api;
 mod cache;
-mod compat;
 mod error;
 mod events;
 pub mod failover;
@@ -57,16 +56,13 @@ mod watch;
 
 pub use api::Api;
 pub use cache::{Cache, Key};
-pub use compat::{any_certificate, any_verifier};
 pub use error::{chain, is_namespace_terminating};
 pub use events::{Event, Recorder, RecorderOptions, Severity};
 pub use quorum::on_lost_quorum;
 pub use reflector::{Change, Delays, Reflector};
-pub use remote::{
-    Credentials, RemoteError, connect, connect_as, connect_in_pod, connect_through, connect_with,
-};
+pub use remote::{Credentials, RemoteError, connect, connect_from_kubeconfig, connect_in_pod};
 pub use tunnel::tunnel;
-pub use watch::{watch, watch_any_version, watch_optional, watch_untyped, watch_with};
+pub use watch::{watch, watch_any_version, watch_untyped};
 
 #[cfg(test)]
 mod tests;

@@ -23,7 +23,7 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use kube::Resource;
 use kube::runtime::utils::Backoff;
-use kube::runtime::watcher::{Config, Error, Event, Result};
+use kube::runtime::watcher::{Config, DefaultBackoff, Error, Event, Result};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
@@ -95,7 +95,7 @@ impl<K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static> Reflecto
     /// Creates a reflector for the objects that `config` selects. After an error, the watch waits
     /// with `kube`'s default back-off.
     pub fn new(api: Api<K>, config: Config) -> Self {
-        Self::over(&K::plural(&()), watch(api, config))
+        Self::over(&K::plural(&()), watch(api, config, DefaultBackoff::default()))
     }
 }
 

@@ -85,7 +85,7 @@ pub fn connect(
             request
         })
         .layer(BaseUriLayer::new(server))
-        .service(skiff_http::limited_pool(https, MAX_IDLE_CONNECTIONS));
+        .service(skiff_http::pool(https, MAX_IDLE_CONNECTIONS));
     Ok(Client::new(service, "default"))
 }
 
@@ -119,20 +119,12 @@ pub fn connect_in_pod(config: kube::Config) -> kube::Result<Client> {
 }
 
 /// Creates a client from a kubeconfig. Unlike the default client of `kube`, this client notices
-/// when a master is switched off. It uses no proxy, and never retries a request.
-pub fn connect_with(config: kube::Config) -> kube::Result<Client> {
-    client_from_config(config, None, stream_connector(), None)
-}
-
-/// Creates a client from a kubeconfig, but uses `identity` as the client certificate. This is for
-/// certificates that `kube` cannot load itself, such as X.509 version 1 certificates.
-pub fn connect_as(config: kube::Config, identity: CertifiedKey) -> kube::Result<Client> {
-    client_from_config(config, Some(identity), stream_connector(), None)
-}
-
-/// Creates a client like [`connect_with`] or [`connect_as`]. If `config` has a `proxy_url`, the
-/// client connects through that proxy.
-pub fn connect_through(
+/// when a master is switched off, and it never retries a request. If `config` has a `proxy_url`,
+/// the client connects through that proxy.
+///
+/// `identity` replaces the kubeconfig's client certificate. It is for certificates that `kube`
+/// cannot load itself, such as X.509 version 1 certificates.
+pub fn connect_from_kubeconfig(
     config: kube::Config,
     identity: Option<CertifiedKey>,
 ) -> kube::Result<Client> {
@@ -200,7 +192,7 @@ fn client_from_config(
         .option_layer(authentication)
         .layer(config.extra_headers_layer()?)
         .map_err(tower::BoxError::from)
-        .service(skiff_http::pool::<_, Body>(https));
+        .service(skiff_http::pool::<_, Body>(https, usize::MAX));
     Ok(Client::new(service, config.default_namespace))
 }
 
@@ -320,7 +312,11 @@ mod tests {
         let (server, served) = authority.serve_one_request(OK_RESPONSE).await;
         let mut config = config_with_token(server, "“abc”");
         config.root_cert = Some(vec![authority.1.to_vec()]);
-        connect_with(config).unwrap().request_text(version_request()).await.unwrap();
+        connect_from_kubeconfig(config, None)
+            .unwrap()
+            .request_text(version_request())
+            .await
+            .unwrap();
         let head = served.await.unwrap().head;
         assert!(head.contains("authorization: bearer “abc”\r\n"), "{head}");
         assert_eq!(head.matches("authorization").count(), 1, "{head}");
@@ -329,7 +325,7 @@ mod tests {
     #[tokio::test]
     async fn a_token_with_a_line_break_is_refused() {
         let server = http::Uri::from_static("https://127.0.0.1:1");
-        let error = connect_with(config_with_token(server, "a\nb")).err().unwrap();
+        let error = connect_from_kubeconfig(config_with_token(server, "a\nb"), None).err().unwrap();
         assert!(error.to_string().contains("the token is damaged"), "{error}");
     }
 
@@ -410,7 +406,7 @@ mod tests {
                     .await
             });
             let send_request = async || {
-                connect_through(config.clone(), None)?.request_text(version_request()).await
+                connect_from_kubeconfig(config.clone(), None)?.request_text(version_request()).await
             };
             assert_eq!(send_request().await.unwrap(), "{}");
             let message = crate::chain(&send_request().await.unwrap_err());

@@ -7,7 +7,7 @@ use http::{Method, Response, StatusCode};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::client::Body;
-use kube::runtime::watcher::{Config, Event};
+use kube::runtime::watcher::{Config, DefaultBackoff, Event};
 use kube::{Client, Error};
 use serde_json::{Value, json};
 
@@ -141,7 +141,8 @@ async fn a_watch_yields_typed_events_and_skips_malformed_objects() {
             ],
         ),
     ]);
-    let mut events = watch(Api::<ConfigMap>::all(client), Config::default());
+    let mut events =
+        watch(Api::<ConfigMap>::all(client), Config::default(), DefaultBackoff::default());
     let mut seen = Vec::new();
     for _ in 0..5 {
         seen.push(match events.next().await.unwrap().unwrap() {
@@ -176,7 +177,8 @@ async fn a_watch_lists_again_only_if_its_revision_is_useless() {
         for failure in [as_event, as_response] {
             let (client, log) =
                 scripted_server(vec![(StatusCode::OK, vec![list.clone()]), failure]);
-            let events = watch(Api::<ConfigMap>::all(client), Config::default().any_semantic());
+            let config = Config::default().any_semantic();
+            let events = watch(Api::<ConfigMap>::all(client), config, DefaultBackoff::default());
             let minute = std::time::Duration::from_secs(60);
             tokio::time::timeout(minute, events.count()).await.unwrap_err();
             let third = log.lock().unwrap()[2].1.clone();

@@ -23,7 +23,7 @@ use futures::{Stream, StreamExt};
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::WatchStreamExt;
 use kube::runtime::utils::Backoff;
-use kube::runtime::watcher::{Config, DefaultBackoff, Error, Event, ListSemantic, Result, watcher};
+use kube::runtime::watcher::{Config, Error, Event, ListSemantic, Result, watcher};
 use serde::de::DeserializeOwned;
 use tracing::error;
 
@@ -39,19 +39,11 @@ const NOT_SERVED_PAUSE: std::time::Duration = std::time::Duration::from_secs(10)
 type EventStream<K> = BoxStream<'static, Result<Event<K>>>;
 
 /// Lists the objects and then watches them forever. If the watch fails, the stream yields the
-/// error, and the watch restarts after a delay.
+/// error, and the watch restarts after the delay that `backoff` determines.
 ///
 /// An object that cannot be deserialized is logged and skipped. The API server has validated every
 /// object, so such a failure is a bug in Skiff.
-pub fn watch<K>(api: Api<K>, config: Config) -> BoxStream<'static, Result<Event<K>>>
-where
-    K: DeserializeOwned + Send + 'static,
-{
-    watch_with(api, config, DefaultBackoff::default())
-}
-
-/// Works like [`watch()`], but `backoff` determines the delays after errors.
-pub fn watch_with<K>(
+pub fn watch<K>(
     api: Api<K>,
     config: Config,
     backoff: impl Backoff + 'static,
@@ -73,28 +65,9 @@ where
     filter_map_event_objects(untyped_events, decode_object)
 }
 
-/// Works like [`watch_with`], for a custom resource whose CRD may not be installed. While the CRD
-/// is missing, the watch reports an empty list instead of an error.
-pub fn watch_optional<K>(
-    api: Api<K>,
-    config: Config,
-    backoff: impl Backoff + 'static,
-) -> BoxStream<'static, Result<Event<K>>>
-where
-    K: DeserializeOwned + Send + 'static,
-{
-    let events = watch_with(api, config, backoff).flat_map(|event| {
-        if is_not_served(&event) {
-            events_for_missing_kind()
-        } else {
-            futures::stream::iter([event]).boxed()
-        }
-    });
-    events.boxed()
-}
-
-/// Works like [`watch_optional`], but watches the first of a kind's `versions` that the API server
-/// serves.
+/// Works like [`watch()`], for a custom resource. Watches the first of the kind's `versions` that
+/// the API server serves. While the CRD is missing, the watch reports an empty list instead of an
+/// error.
 ///
 /// When the watch switches to another version, the caller only sees a new list. The objects never
 /// appear to be deleted in between.
@@ -127,7 +100,7 @@ where
     // Watch the objects through one API version, such as `v1`, until the API server responds
     // with 404. Then go on to the next API version.
     let served_events = futures::stream::iter(versions).flat_map(move |api| {
-        let events = watch_with(api, config.clone(), backoff.clone());
+        let events = watch(api, config.clone(), backoff.clone());
         events.take_while(|event| ready(!is_not_served(event)))
     });
 
@@ -185,7 +158,7 @@ fn watch_json_objects(
     watch_untyped(target.to_kube_api(), config, backoff)
 }
 
-/// Works like [`watch_with`], but takes `kube`'s own `Api`. Use it, for example, for a kind that is
+/// Works like [`watch()`], but takes `kube`'s own `Api`. Use it, for example, for a kind that is
 /// known only at run time.
 ///
 /// `kube`'s watcher lists the objects again only after an event with the code 410. After any other

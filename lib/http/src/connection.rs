@@ -66,14 +66,9 @@ fn send_boxed(
 }
 
 /// Creates an HTTP client that opens connections with `connector`, and keeps them open for further
-/// requests.
-pub fn pool<C: Connect + Clone, B: Body<Data: Send> + Send>(connector: C) -> Pool<C, B> {
-    limited_pool(connector, usize::MAX)
-}
-
-/// Creates an HTTP client like [`pool`], which keeps at most `max_idle` unused connections to each
-/// server. The number of connections in use has no limit.
-pub fn limited_pool<C: Connect + Clone, B: Body<Data: Send> + Send>(
+/// requests. It keeps at most `max_idle` unused connections to each server. The number of
+/// connections in use has no limit.
+pub fn pool<C: Connect + Clone, B: Body<Data: Send> + Send>(
     connector: C,
     max_idle: usize,
 ) -> Pool<C, B> {

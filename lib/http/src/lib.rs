@@ -25,9 +25,7 @@ pub mod x509;
 mod tests;
 
 pub use clients::{AnyClient, KnownClient};
-pub use connection::{
-    Http2Sender, IDLE, Pool, Stream, connect_http2, limited_pool, pool, send_once,
-};
+pub use connection::{Http2Sender, IDLE, Pool, Stream, connect_http2, pool, send_once};
 pub use crypto::crypto_provider;
 pub use executor::Executor;
 pub use listeners::{Listeners, enlarge_backlog};
