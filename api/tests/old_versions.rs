@@ -141,7 +141,7 @@ proptest! {
             old.encode(&mut object);
             prop_assert_eq!(&object["apiVersion"], &json!(old.api_version()));
             let shown = object.clone();
-            let unknown = old.decode(&mut object);
+            let unknown = old.decode(&mut object).map_err(|error| error.to_string());
             prop_assert_eq!(unknown, Ok(Vec::new()), "{} {}: {}", old.api_version(), old.kind, shown);
             prop_assert_eq!(object, stored, "{} {}: {}", old.api_version(), old.kind, shown);
         }

@@ -3,6 +3,7 @@
 
 use serde_json::Value;
 
+use super::DecodeError;
 use crate::custom;
 use crate::field::FieldError;
 use crate::managed::FieldTypes;
@@ -29,7 +30,7 @@ pub trait Behaviour: Send + Sync {
     /// Returns the paths of the removed fields, such as `spec.replcias`. The caller decides whether
     /// to ignore them, warn about them or reject the request. If a field has the wrong type, the
     /// result is an error that contains the field's path.
-    fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String>;
+    fn normalize(&self, object: &mut Value) -> Result<Vec<String>, DecodeError>;
 
     /// Fills in the default value for each field that `object` does not set.
     fn default(&self, object: &mut Value);

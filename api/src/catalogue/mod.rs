@@ -7,6 +7,7 @@
 //! `kinds/`. Clients look up an [`Outline`] instead.
 
 mod behaviour;
+mod error;
 mod outline;
 pub(crate) mod prepare;
 mod resource;
@@ -25,6 +26,7 @@ use crate::{kinds, versions};
 pub use crate::field::{FieldError, FieldReason};
 pub use crate::table::Column;
 pub use behaviour::{Behaviour, Part};
+pub use error::DecodeError;
 pub use outline::Outline;
 pub use prepare::{InitialStatus, Rules};
 pub use resource::{ALL_VERBS, Legacy, Resource, ScalePaths, Subresource};

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use serde_json::Value;
 
-use super::{Behaviour as _, EntryKey, FieldError, Resource, Subresource, Typed};
+use super::{Behaviour as _, DecodeError, EntryKey, FieldError, Resource, Subresource, Typed};
 use crate::shape::Struct;
 use crate::{kinds, versions};
 
@@ -69,7 +69,7 @@ impl Outline {
 
     /// Decodes an object like [`Resource::decode`], but supports only Ingresses and the kinds that
     /// an Ingress can refer to. Returns an error for all other kinds.
-    pub fn decode_for_ingress(&self, object: &mut Value) -> Result<Vec<String>, String> {
+    pub fn decode_for_ingress(&self, object: &mut Value) -> Result<Vec<String>, DecodeError> {
         let (group, version, kind) = self.type_name;
         if let Some(to_current) = self.to_current {
             to_current(object);
@@ -83,10 +83,7 @@ impl Outline {
             "Service" => Typed::<Service>::PLAIN.normalize(object),
             "Secret" => Typed::<Secret>::PLAIN.normalize(object),
             "ConfigMap" => Typed::<ConfigMap>::PLAIN.normalize(object),
-            _ => Err(format!(
-                "cannot decode an object of kind {kind}, because an Ingress cannot refer to \
-                 this kind"
-            )),
+            _ => Err(DecodeError::UnrelatedToIngress { kind }),
         }
     }
 
@@ -179,8 +176,8 @@ mod tests {
                 json!({"apiVersion": entry.api_version(), "kind": "Ingress", "spec": spec});
             let mut by_catalogue = by_outline.clone();
             assert_eq!(
-                outline.decode_for_ingress(&mut by_outline),
-                entry.decode(&mut by_catalogue)
+                outline.decode_for_ingress(&mut by_outline).map_err(|error| error.to_string()),
+                entry.decode(&mut by_catalogue).map_err(|error| error.to_string())
             );
             assert_eq!(by_outline, by_catalogue);
             let mut errors = entry.stored().validate_derived(&by_catalogue);

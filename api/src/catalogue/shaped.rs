@@ -8,28 +8,32 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use skiff_codec::{decode, encode};
 
+use super::DecodeError;
 use crate::shape::{self, Shape, Struct};
 
 /// Checks an object against `shape`, which lists the names and types of the kind's fields. Removes
 /// unknown fields, and returns their paths. See [`super::Behaviour::normalize`].
-pub(crate) fn normalize(object: &mut Value, shape: &'static Struct) -> Result<Vec<String>, String> {
+pub(crate) fn normalize(
+    object: &mut Value,
+    shape: &'static Struct,
+) -> Result<Vec<String>, DecodeError> {
     shape::repair(object, Shape::Struct(shape));
-    if let Some(wrong) = shape::wrong_type(object, shape) {
+    if let Some(field) = shape::wrong_type(object, shape) {
         let kind = shape.name.rsplit('.').next().unwrap_or_default();
-        return Err(wrong.message(kind));
+        return Err(DecodeError::WrongType { owner: kind.to_owned(), field });
     }
     let unknown = shape::unknown_fields(object, shape);
     if !unknown.is_empty() {
         remove_unknown_fields(object, Shape::Struct(shape));
     }
     let Value::Object(map) = object else {
-        return Err("cannot decode the JSON value, because it is not an object".into());
+        return Err(DecodeError::NotAnObject);
     };
     // Decode the metadata with its Rust type, because the API server writes into the metadata and
     // relies on the types of its fields.
     let metadata = map.remove("metadata").unwrap_or_else(|| json!({}));
-    let metadata = decode::<ObjectMeta>(&metadata).map_err(|error| error.to_string())?;
-    let metadata = encode(&metadata).map_err(|error| error.to_string())?;
+    let metadata = decode::<ObjectMeta>(&metadata)?;
+    let metadata = encode(&metadata)?;
     map.insert("metadata".to_owned(), metadata);
     shape::canonicalize(object, shape)?;
     Ok(unknown)

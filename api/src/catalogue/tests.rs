@@ -70,7 +70,7 @@ fn entries_have_the_names_of_their_types() {
         }
         let mut object = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": {"name": "x"}});
         assert_eq!(
-            resource.behaviour.normalize(&mut object),
+            resource.behaviour.normalize(&mut object).map_err(|error| error.to_string()),
             Ok(Vec::new()),
             "{} {}",
             resource.api_version(),
@@ -139,7 +139,7 @@ fn meaningful_empty_values_are_kept() {
     for (group, version, plural, pointer, object) in cases {
         let resource = find(group, version, plural).unwrap();
         let mut normal = object.clone();
-        assert_eq!(resource.behaviour.normalize(&mut normal), Ok(vec![]), "{plural}");
+        assert_eq!(resource.behaviour.normalize(&mut normal).unwrap(), [""; 0], "{plural}");
         assert_eq!(normal.pointer(pointer), object.pointer(pointer), "{plural} {pointer}");
     }
 }
@@ -185,7 +185,7 @@ fn type_errors_have_upstreams_messages() {
         ),
     ];
     for (mut object, expected) in cases {
-        assert_eq!(deployments.behaviour.normalize(&mut object), Err(expected.to_owned()));
+        assert_eq!(deployments.behaviour.normalize(&mut object).unwrap_err().to_string(), expected);
     }
 }
 
@@ -194,7 +194,7 @@ fn dropped_versions_are_decoded_into_current_kinds() {
     let old = find("extensions", "v1beta1", "deployments").unwrap();
     let mut object = json!({"apiVersion": "extensions/v1beta1", "kind": "Deployment", "metadata": {"name": "d"},
         "spec": {"bogus": 1, "template": {"metadata": {"labels": {"app": "x"}}, "spec": {"containers": []}}}});
-    assert_eq!(old.decode(&mut object), Ok(vec!["spec.bogus".to_owned()]));
+    assert_eq!(old.decode(&mut object).unwrap(), ["spec.bogus"]);
     assert_eq!(object["apiVersion"], "apps/v1");
     assert_eq!(object["spec"]["selector"]["matchLabels"]["app"], "x");
     old.encode(&mut object);
@@ -232,7 +232,7 @@ fn null_means_a_missing_value() {
         "metadata": {"name": "p", "creationTimestamp": null, "labels": {"a": null, "b": "c"}, "annotations": null},
         "spec": {"containers": [{"name": "c", "command": ["x", null], "env": [{"name": "E", "value": null}, null]}], "volumes": null, "bogus": null},
     });
-    assert_eq!(pods.behaviour.normalize(&mut pod), Ok(vec!["spec.bogus".to_owned()]));
+    assert_eq!(pods.behaviour.normalize(&mut pod).unwrap(), ["spec.bogus"]);
     assert_eq!(pod["metadata"], json!({"name": "p", "labels": {"a": "", "b": "c"}}));
     assert_eq!(
         pod["spec"],

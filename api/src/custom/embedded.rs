@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::prune::{COMMON_FIELD_NAMES, MAX_REPORTED};
 use super::schema::Schema;
+use crate::catalogue::DecodeError;
 use crate::field::{Errors, FieldError, Path, fill_text, text};
 use crate::shape::{self, Shape, Struct};
 use crate::validation::{MetaRules, generic_create, names};
@@ -19,19 +20,16 @@ use crate::validation::{MetaRules, generic_create, names};
 pub(super) fn normalize_metadata(
     object: &mut Map<String, Value>,
     path: &str,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, DecodeError> {
     let metadata = object.remove("metadata").unwrap_or_default();
     let mut metadata = if metadata.is_null() { json!({}) } else { metadata };
     let Some(shape) = Struct::named("meta.v1.ObjectMeta") else { return Ok(Vec::new()) };
     shape::repair(&mut metadata, Shape::Struct(shape));
     let typed = skiff_codec::decode::<ObjectMeta>(&metadata).map_err(|error| {
-        match shape::wrong_type(&metadata, shape) {
-            Some(wrong) => wrong.message(&format!("ObjectMeta.{path}metadata")),
-            None => error.to_string(),
-        }
+        DecodeError::explain(error, &format!("ObjectMeta.{path}metadata"), &metadata, Some(shape))
     })?;
     let unknown = shape::unknown_fields(&metadata, shape);
-    let mut metadata = skiff_codec::encode(&typed).map_err(|error| error.to_string())?;
+    let mut metadata = skiff_codec::encode(&typed)?;
     shape::canonicalize(&mut metadata, shape)?;
     object.insert("metadata".to_owned(), metadata);
     Ok(unknown
@@ -48,7 +46,7 @@ pub(super) fn normalize_resources(
     schema: &Schema,
     path: &mut String,
     unknown: &mut Vec<String>,
-) -> Result<(), String> {
+) -> Result<(), DecodeError> {
     let path_length = path.len();
     match value {
         Value::Object(map) => {
@@ -57,7 +55,8 @@ pub(super) fn normalize_resources(
             }
             for name in ["apiVersion", "kind"].into_iter().filter(|_| schema.embedded) {
                 if let Some(value) = map.get(name).filter(|value| !value.is_string()) {
-                    return Err(format!("{path}{name}: Invalid value: {value}: must be a string"));
+                    let path = format!("{path}{name}");
+                    return Err(DecodeError::NotAString { path, value: value.clone() });
                 }
             }
             if schema.embedded && map.contains_key("metadata") {
@@ -237,6 +236,6 @@ mod tests {
             &mut String::new(),
             &mut vec![],
         );
-        assert_eq!(read.unwrap_err(), "e[0].kind: Invalid value: 1: must be a string");
+        assert_eq!(read.unwrap_err().to_string(), "e[0].kind: Invalid value: 1: must be a string");
     }
 }

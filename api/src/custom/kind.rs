@@ -14,7 +14,7 @@ use super::schema::Schema;
 use super::{default, embedded, validate};
 use crate::catalogue::prepare::{self, InitialStatus, Rules};
 use crate::catalogue::typed::{validate_metadata_only, validate_metadata_update};
-use crate::catalogue::{Behaviour, Column, FieldError, FieldReason, Part, version};
+use crate::catalogue::{Behaviour, Column, DecodeError, FieldError, FieldReason, Part, version};
 use crate::jsonpath::RowEvaluator;
 use crate::managed::FieldTypes;
 use crate::shape::Struct;
@@ -170,10 +170,10 @@ impl CustomKindBehaviour {
 }
 
 impl Behaviour for CustomKindBehaviour {
-    fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
+    fn normalize(&self, object: &mut Value) -> Result<Vec<String>, DecodeError> {
         let kind = self.kind();
         let Value::Object(map) = object else {
-            return Err("the custom resource is not a JSON object".into());
+            return Err(DecodeError::CustomResourceNotAnObject);
         };
         let mut unknown = embedded::normalize_metadata(map, "")?;
         if !kind.definition.preserves_unknown {

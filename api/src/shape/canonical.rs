@@ -9,20 +9,28 @@
 use serde_json::Value;
 
 use super::{Field, Shape, Struct};
-use crate::quantity::Quantity;
+use crate::quantity::{ParseError, Quantity};
 
-/// Converts an object of the given type to canonical form. If the object contains a malformed
-/// quantity, the error contains the path of that quantity.
-pub fn canonicalize(object: &mut Value, shape: &'static Struct) -> Result<(), String> {
-    canonicalize_struct(object, shape).map_err(|(path, message)| format!("{path}: {message}"))
+/// A resource quantity that cannot be parsed, and the path of its field.
+#[derive(Debug, thiserror::Error)]
+#[error("{path}: {cause}")]
+pub struct InvalidQuantity {
+    path: String,
+    cause: ParseError,
 }
 
-/// The error for a resource quantity that cannot be parsed. It contains the quantity's field path
-/// and the error message.
-type QuantityError = (String, String);
+impl InvalidQuantity {
+    /// Puts a field name, a list index or a map key in front of the path.
+    fn within(self, name: &str) -> Self {
+        let dot = if self.path.is_empty() || self.path.starts_with('[') { "" } else { "." };
+        Self { path: format!("{name}{dot}{}", self.path), cause: self.cause }
+    }
+}
 
-fn canonicalize_struct(value: &mut Value, shape: &'static Struct) -> Result<(), QuantityError> {
-    let Value::Object(map) = value else { return Ok(()) };
+/// Converts an object of the given type to canonical form. The error is the object's first
+/// malformed quantity.
+pub fn canonicalize(object: &mut Value, shape: &'static Struct) -> Result<(), InvalidQuantity> {
+    let Value::Object(map) = object else { return Ok(()) };
     let mut first_error = None;
     map.retain(|name, value| {
         let Some(field) = shape.field(name) else { return true };
@@ -31,8 +39,8 @@ fn canonicalize_struct(value: &mut Value, shape: &'static Struct) -> Result<(), 
             // which means zero.
             *value = "0".into();
         }
-        if let Err((path, message)) = canonicalize_value(value, field.shape()) {
-            first_error.get_or_insert((prepend_to_path(name, &path), message));
+        if let Err(error) = canonicalize_value(value, field.shape()) {
+            first_error.get_or_insert(error.within(name));
         }
         // An autoscaler's `policies` is the only list that must be kept when it is empty. A missing
         // list gets a default, but validation rejects an empty list.
@@ -42,9 +50,9 @@ fn canonicalize_struct(value: &mut Value, shape: &'static Struct) -> Result<(), 
     first_error.map_or(Ok(()), Err)
 }
 
-fn canonicalize_value(value: &mut Value, shape: Shape) -> Result<(), QuantityError> {
+fn canonicalize_value(value: &mut Value, shape: Shape) -> Result<(), InvalidQuantity> {
     match (shape, value) {
-        (Shape::Struct(shape) | Shape::Open(shape), value) => canonicalize_struct(value, shape),
+        (Shape::Struct(shape) | Shape::Open(shape), value) => canonicalize(value, shape),
         (Shape::Number, value) => {
             skiff_text::json::make_integers(value);
             Ok(())
@@ -55,9 +63,8 @@ fn canonicalize_value(value: &mut Value, shape: Shape) -> Result<(), QuantityErr
                 return Ok(());
             }
             for (index, item) in items.iter_mut().enumerate() {
-                canonicalize_value(item, shape).map_err(|(path, message)| {
-                    (prepend_to_path(&format!("[{index}]"), &path), message)
-                })?;
+                canonicalize_value(item, shape)
+                    .map_err(|error| error.within(&format!("[{index}]")))?;
             }
             Ok(())
         }
@@ -67,14 +74,15 @@ fn canonicalize_value(value: &mut Value, shape: Shape) -> Result<(), QuantityErr
                 return Ok(());
             }
             for (key, value) in map {
-                canonicalize_value(value, shape)
-                    .map_err(|(path, message)| (prepend_to_path(key, &path), message))?;
+                canonicalize_value(value, shape).map_err(|error| error.within(key))?;
             }
             Ok(())
         }
         (Shape::Quantity, Value::String(text)) => {
-            let quantity: Quantity =
-                text.trim().parse().map_err(|err| (String::new(), format!("{err}")))?;
+            let quantity: Quantity = text
+                .trim()
+                .parse()
+                .map_err(|cause| InvalidQuantity { path: String::new(), cause })?;
             let canonical = quantity.to_string();
             if *text != canonical {
                 *text = canonical;
@@ -83,12 +91,6 @@ fn canonicalize_value(value: &mut Value, shape: Shape) -> Result<(), QuantityErr
         }
         _ => Ok(()),
     }
-}
-
-/// Puts a field name, a list index or a map key in front of a nested path.
-fn prepend_to_path(name: &str, path: &str) -> String {
-    let dot = if path.is_empty() || path.starts_with('[') { "" } else { "." };
-    format!("{name}{dot}{path}")
 }
 
 /// Whether each value of this type can be written in only one way, so that it needs no
@@ -177,6 +179,7 @@ mod tests {
     fn names_the_path_of_a_bad_quantity() {
         let mut pod = json!({"spec": {"containers": [{"name": "c", "resources": {"limits": {"cpu": "1x"}}}]}});
         let err = canonicalize(&mut pod, Struct::named("core.v1.Pod").unwrap()).unwrap_err();
+        let err = err.to_string();
         assert!(
             err.starts_with("spec.containers[0].resources.limits.cpu: quantities must match"),
             "{err}"

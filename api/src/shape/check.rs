@@ -27,13 +27,14 @@ pub struct WrongType {
     pub wanted: String,
 }
 
-impl WrongType {
-    /// Builds the same error message as Go's JSON decoder. `owner` is put in front of the field's
-    /// path. It is the kind, or the path of the checked object.
-    pub(crate) fn message(&self, owner: &str) -> String {
-        let Self { path, got, wanted } = self;
-        format!("json: cannot unmarshal {got} into Go struct field {owner}.{path} of type {wanted}")
-    }
+/// A timestamp that does not have the layout that Kubernetes requires.
+#[derive(Debug, thiserror::Error)]
+#[error("{path}: parsing time {text:?} as \"2006-01-02T15:04:05{fraction}Z07:00\"")]
+pub struct InvalidTime {
+    path: String,
+    text: String,
+    /// The layout of the fraction of a second. It is empty if the field has whole seconds.
+    fraction: &'static str,
 }
 
 /// Returns the paths of the object's unknown fields, in their order in the object. At most 100
@@ -49,7 +50,7 @@ pub fn unknown_fields(object: &Value, shape: &'static Struct) -> Vec<String> {
 pub(crate) fn find_unknown_fields_and_check_timestamps(
     object: &Value,
     shape: &'static Struct,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, InvalidTime> {
     let mut checker = JsonTypeChecker::default();
     checker.find_type_errors_and_unknown_fields(object, Shape::Struct(shape));
     checker.bad_time.map_or(Ok(checker.unknown), Err)
@@ -72,7 +73,7 @@ pub(crate) fn truncate_path(path: &str) -> &str {
 struct JsonTypeChecker {
     /// Path of the current value.
     path: String,
-    bad_time: Option<String>,
+    bad_time: Option<InvalidTime>,
     unknown: Vec<String>,
     wrong: Option<WrongType>,
 }
@@ -114,10 +115,8 @@ impl JsonTypeChecker {
             (Shape::Time | Shape::MicroTime, Value::String(text)) => {
                 let fraction = if matches!(shape, Shape::MicroTime) { ".000000" } else { "" };
                 if self.bad_time.is_none() && !has_rfc3339_layout(text, fraction) {
-                    let path = &self.path;
-                    self.bad_time = Some(format!(
-                        "{path}: parsing time {text:?} as \"2006-01-02T15:04:05{fraction}Z07:00\""
-                    ));
+                    let path = self.path.clone();
+                    self.bad_time = Some(InvalidTime { path, text: text.clone(), fraction });
                 }
             }
             (shape, value) if value_fits_shape(shape, value) => {}

@@ -21,8 +21,8 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::{LazyLock, OnceLock};
 
-pub use canonical::canonicalize;
-pub use check::{WrongType, unknown_fields, wrong_type};
+pub use canonical::{InvalidQuantity, canonicalize};
+pub use check::{InvalidTime, WrongType, unknown_fields, wrong_type};
 pub(crate) use check::{find_unknown_fields_and_check_timestamps, truncate_path};
 pub use equality::{equal, same, spelled_like};
 pub use full::{Full, Zero, left_out};

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use crate::catalogue::prepare::{self, Rules};
 use crate::catalogue::typed::{validate_metadata_only, validate_metadata_update};
-use crate::catalogue::{Behaviour, Part, Resource, shaped};
+use crate::catalogue::{Behaviour, DecodeError, Part, Resource, shaped};
 use crate::field::FieldError;
 use crate::shape::{Element, Shape, Struct};
 use crate::table;
@@ -57,7 +57,7 @@ struct RemovedKindBehaviour {
 }
 
 impl Behaviour for RemovedKindBehaviour {
-    fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
+    fn normalize(&self, object: &mut Value) -> Result<Vec<String>, DecodeError> {
         let Some(shape) = self.shape() else { return Ok(Vec::new()) };
         shaped::normalize(object, shape)
     }
@@ -187,7 +187,7 @@ mod tests {
         });
         let mut object = written.clone();
         object["spec"]["bogus"] = json!(1);
-        assert_eq!(policies.decode(&mut object), Ok(vec!["spec.bogus".to_owned()]));
+        assert_eq!(policies.decode(&mut object).unwrap(), ["spec.bogus"]);
         assert_eq!(object, written);
         assert_eq!(policies.behaviour.validate_create(&object), Vec::new());
 

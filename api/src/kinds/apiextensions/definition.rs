@@ -10,7 +10,9 @@ use serde_json::{Map, Value, json};
 use super::validate;
 use crate::catalogue::prepare::{self, Rules};
 use crate::catalogue::subresources::status_subresource;
-use crate::catalogue::{Behaviour, Column, FieldError, Part, Resource, schema_of, shaped};
+use crate::catalogue::{
+    Behaviour, Column, DecodeError, FieldError, Part, Resource, schema_of, shaped,
+};
 use crate::custom::{CLEANUP, conditions, nested};
 use crate::meta::metadata_mut;
 use crate::shape::{self, Struct};
@@ -38,7 +40,7 @@ pub(super) const ENTRY: Resource = Resource {
 struct CrdBehaviour;
 
 impl Behaviour for CrdBehaviour {
-    fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
+    fn normalize(&self, object: &mut Value) -> Result<Vec<String>, DecodeError> {
         let Some(shape) = self.shape() else { return Ok(Vec::new()) };
         shape::repair(object, shape::Shape::Struct(shape));
         shaped::normalize(object, shape)

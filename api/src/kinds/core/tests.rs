@@ -28,7 +28,8 @@ fn run_case(object: &Value, case: &Value) {
     let patched = |object: &Value, patch: &Value| {
         let mut object = object.clone();
         crate::patch::apply_merge(&mut object, patch);
-        assert_eq!(kind.decode(&mut object), Ok(Vec::new()), "{case}");
+        let unknown = kind.decode(&mut object).map_err(|error| error.to_string());
+        assert_eq!(unknown, Ok(Vec::new()), "{case}");
         kind.behaviour.default(&mut object);
         object
     };
