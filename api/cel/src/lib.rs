@@ -49,12 +49,12 @@ pub use estimate::{
     CallEstimate, Estimate, Operand, Range, authorization_check, named_format, selector, unit,
 };
 pub use functions::{Body, Function, Overload, Sig, global, method};
-pub use pattern::Pattern;
+pub use pattern::{Pattern, PatternError};
 pub use program::Program;
 pub use run::{Budget, CALL_LIMIT, Fault, MATCH_CONDITIONS_LIMIT, OBJECT_LIMIT, Run};
 pub use scope::Scope;
 pub use types::{ANY, Decl, DeclKind, FieldDecl, ListDecl, ListOrder, ObjectDecl, Type, escape};
-pub use url::check_request_uri;
+pub use url::{InvalidUrl, check_request_uri};
 pub use value::{Opaque, Record, Shared, Value};
 
 #[cfg(test)]

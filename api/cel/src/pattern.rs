@@ -8,11 +8,11 @@
 //! - A bracket inside a character class is a literal character.
 
 use std::borrow::Cow;
-use std::fmt::Display;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use regex::{Regex, RegexBuilder};
+use regex_syntax::ast::ErrorKind;
 use regex_syntax::ast::parse::ParserBuilder;
 
 use crate::pattern_effort::RegexCompileCost;
@@ -57,7 +57,7 @@ pub struct Pattern {
 impl Pattern {
     /// Fully validates a regular expression. The error message explains what is wrong with the
     /// expression.
-    pub fn new(source: &str) -> Result<Pattern, String> {
+    pub fn new(source: &str) -> Result<Pattern, PatternError> {
         let pattern = Pattern::sized(source)?;
         // Only compiling finds all errors. The compiled form is dropped, so that it does not take
         // memory before the pattern is first used.
@@ -70,7 +70,7 @@ impl Pattern {
     ///
     /// Some errors can be found only by compiling. If the regular expression has such an error,
     /// this function succeeds, but the returned pattern never matches.
-    pub fn sized(source: &str) -> Result<Pattern, String> {
+    pub fn sized(source: &str) -> Result<Pattern, PatternError> {
         Ok(Pattern::translate_and_parse_go_regex(source)?.0)
     }
 
@@ -89,18 +89,22 @@ impl Pattern {
 
     /// Translates a regular expression from Go's syntax to Rust's, and then parses the translation.
     /// Each of the two steps can fail:
-    /// - If the translation fails, the result is `Err(message)`.
-    /// - If the parsing fails, the result is `Ok((pattern, Some(message)))`.
-    fn translate_and_parse_go_regex(source: &str) -> Result<(Pattern, Option<String>), String> {
+    /// - If the translation fails, the result is `Err(error)`.
+    /// - If the parsing fails, the result is `Ok((pattern, Some(error)))`.
+    fn translate_and_parse_go_regex(
+        source: &str,
+    ) -> Result<(Pattern, Option<PatternError>), PatternError> {
         let (translated, states) = GoSyntaxTranslator::new(source)
             .translate()
-            .map_err(|reason| regexp_error_message(source, reason))?;
+            .map_err(|cause| PatternError::new(source, cause))?;
         if translated.len() > MAX_LENGTH {
-            return Err(regexp_error_message(source, SyntaxError::TooLarge));
+            return Err(PatternError::new(source, SyntaxError::TooLarge));
         }
         let tree = ParserBuilder::new().nest_limit(MAX_NESTING).build().parse(&translated);
         let effort = RegexCompileCost::estimate(tree.as_ref().ok(), translated.len());
-        let error = tree.err().map(|err| regexp_error_message(source, err.kind()));
+        let error = tree
+            .err()
+            .map(|error| PatternError::new(source, SyntaxError::Parse(error.kind().clone())));
         let source = source.into();
         let translated = translated.into();
         Ok((Pattern { source, translated, states, effort, regex: OnceLock::new() }, error))
@@ -109,27 +113,24 @@ impl Pattern {
     /// Checks only the syntax of a pattern, which takes time in proportion to its length. The
     /// pattern is not compiled, because even a short pattern can take milliseconds to compile. One
     /// request can contain a hundred thousand patterns.
-    pub(crate) fn parse_without_compiling(source: &str) -> Result<Pattern, String> {
+    pub(crate) fn parse_without_compiling(source: &str) -> Result<Pattern, PatternError> {
         let (pattern, error) = Pattern::translate_and_parse_go_regex(source)?;
         match error {
-            Some(message) => Err(message),
+            Some(error) => Err(error),
             None => Ok(pattern),
         }
     }
 
     /// Compiles the pattern now and keeps the result. This is for callers that use the pattern
     /// immediately.
-    pub(crate) fn into_compiled(self) -> Result<Pattern, String> {
+    pub(crate) fn into_compiled(self) -> Result<Pattern, PatternError> {
         self.keep_compiled_regex(Some(self.compile_regex()?));
         Ok(self)
     }
 
-    fn compile_regex(&self) -> Result<Regex, String> {
-        build_regex_with_limits(&self.translated).map_err(|err| {
-            let reason = err.to_string();
-            let reason = reason.lines().last().unwrap_or_default();
-            regexp_error_message(&self.source, reason.strip_prefix("error: ").unwrap_or(reason))
-        })
+    fn compile_regex(&self) -> Result<Regex, PatternError> {
+        build_regex_with_limits(&self.translated)
+            .map_err(|error| PatternError::new(&self.source, SyntaxError::Compile(error)))
     }
 
     /// Returns the pattern as the user wrote it, in Go's syntax.
@@ -198,10 +199,6 @@ impl Drop for Pattern {
     }
 }
 
-fn regexp_error_message(source: &str, reason: impl Display) -> String {
-    format!("error parsing regexp: {reason}: `{source}`")
-}
-
 fn build_regex_with_limits(pattern: &str) -> Result<Regex, regex::Error> {
     RegexBuilder::new(pattern)
         .size_limit(4 << 20)
@@ -210,8 +207,22 @@ fn build_regex_with_limits(pattern: &str) -> Result<Regex, regex::Error> {
         .build()
 }
 
-/// An error that is found while a pattern is translated to Rust's syntax. The messages are the same
-/// as in Go.
+/// An invalid regular expression.
+#[derive(Debug, thiserror::Error)]
+#[error("error parsing regexp: {cause}: `{pattern}`")]
+pub struct PatternError {
+    pattern: Box<str>,
+    cause: SyntaxError,
+}
+
+impl PatternError {
+    fn new(pattern: &str, cause: SyntaxError) -> Self {
+        Self { pattern: pattern.into(), cause }
+    }
+}
+
+/// The mistake in a pattern. The mistakes that the translation to Rust's syntax finds have the same
+/// messages as in Go.
 #[derive(Debug, thiserror::Error)]
 enum SyntaxError {
     #[error("unexpected )")]
@@ -228,6 +239,18 @@ enum SyntaxError {
     ClassRange,
     #[error("expression too large")]
     TooLarge,
+    #[error("{0}")]
+    Parse(ErrorKind),
+    #[error("{}", cause_without_pattern(.0))]
+    Compile(regex::Error),
+}
+
+/// Returns the last line of the error's message. The earlier lines quote the translated pattern,
+/// which the user has not written.
+fn cause_without_pattern(error: &regex::Error) -> String {
+    let message = error.to_string();
+    let last_line = message.lines().last().unwrap_or_default();
+    last_line.strip_prefix("error: ").unwrap_or(last_line).to_owned()
 }
 
 /// Translates a pattern from Go's syntax to Rust's, and counts the states that its automaton will
@@ -544,9 +567,9 @@ mod tests {
             (r"\p{Nothing}", "invalid character class"),
             ("(?=a)", "look-around"),
         ] {
-            let err = Pattern::new(pattern).unwrap_err();
+            let err = Pattern::new(pattern).unwrap_err().to_string();
             assert!(err.contains(reason), "{pattern}: {err}");
-            assert_eq!(Pattern::parse_without_compiling(pattern).unwrap_err(), err);
+            assert_eq!(Pattern::parse_without_compiling(pattern).unwrap_err().to_string(), err);
         }
     }
 

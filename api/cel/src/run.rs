@@ -12,7 +12,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use crate::estimate::{CHARACTER_COST, scale_rounding_up};
-use crate::pattern::Pattern;
+use crate::pattern::{Pattern, PatternError};
 
 /// The maximum cost of one evaluation of an expression.
 pub const CALL_LIMIT: u64 = 1_000_000;
@@ -270,10 +270,11 @@ impl Run {
         }
         // Compiling a pattern takes much longer than searching with it.
         self.work(50_000 + source.len() * 2_000)?;
-        let pattern = Pattern::sized(source).map_err(Fault::new)?;
+        let invalid = |error: PatternError| Fault::new(error.to_string());
+        let pattern = Pattern::sized(source).map_err(invalid)?;
         self.work(pattern.states() * 1_000)?;
         self.record_regex_compile_time(&pattern)?;
-        let pattern = pattern.into_compiled().map_err(Fault::new)?;
+        let pattern = pattern.into_compiled().map_err(invalid)?;
         if self.cached_patterns.len() == MAX_CACHED_PATTERNS {
             self.cached_patterns.remove(0);
         }

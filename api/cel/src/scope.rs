@@ -17,6 +17,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::rc::{Rc, Weak};
 
+use crate::env::CompileError;
 use crate::eval::{EvalResult, Evaluator};
 use crate::program::Program;
 use crate::run::{Budget, Fault};
@@ -35,7 +36,7 @@ const ENTRY_DEPTH: usize = 4;
 /// The inputs, variables and budget that several expressions share.
 pub struct Scope<'a> {
     inputs: Vec<Value<'a>>,
-    variables: &'a [(String, Result<Program, String>)],
+    variables: &'a [(String, Result<Program, CompileError>)],
     variable_index_by_name: OnceCell<HashMap<&'a str, usize>>,
     /// The results of the variables, by each variable's index. `None` means that the variable's
     /// evaluation has started but has not finished.
@@ -55,7 +56,7 @@ impl<'a> Scope<'a> {
     /// That input is an object with one field for each variable.
     pub fn new(
         mut inputs: Vec<Value<'a>>,
-        variables: &'a [(String, Result<Program, String>)],
+        variables: &'a [(String, Result<Program, CompileError>)],
         budget: Budget,
     ) -> Rc<Self> {
         Rc::new_cyclic(|scope| {
@@ -130,7 +131,7 @@ impl<'a> Scope<'a> {
         self.results.borrow_mut().insert(index, None);
         let result = match &self.variables[index].1 {
             Ok(program) => self.run_program(program),
-            Err(compile_error) => Err(Fault::new(compile_error.as_str())),
+            Err(error) => Err(Fault::new(format!("compilation failed: {error}"))),
         };
         if self.postponed_variable.get().is_none() {
             self.results.borrow_mut().insert(index, Some(result.clone()));

@@ -10,10 +10,10 @@ use std::net::Ipv6Addr;
 
 /// Checks that `text` is an absolute URL or an absolute path. The CEL function `isURL` and the
 /// schema format `uri` use this check.
-pub fn check_request_uri(text: &str) -> Result<(), String> {
+pub fn check_request_uri(text: &str) -> Result<(), InvalidUrl> {
     Url::split_into_parts(text, UrlForm::Request)
         .map(drop)
-        .map_err(|why| url_error_message(text, why))
+        .map_err(|cause| InvalidUrl::new(text, cause))
 }
 
 /// An absolute URL, or an absolute path.
@@ -25,6 +25,21 @@ pub(crate) struct Url {
     /// The path, with special characters percent-encoded.
     pub(crate) path: String,
     pub(crate) query: String,
+}
+
+/// A text that is not a valid URL.
+#[derive(Debug, thiserror::Error)]
+#[error("parse {start:?}: {cause}")]
+pub struct InvalidUrl {
+    /// The first 200 bytes of the text.
+    start: String,
+    cause: UrlError,
+}
+
+impl InvalidUrl {
+    fn new(text: &str, cause: UrlError) -> Self {
+        Self { start: text[..text.floor_char_boundary(200)].to_owned(), cause }
+    }
 }
 
 /// The reason why a URL is invalid.
@@ -49,12 +64,12 @@ enum UrlForm {
 }
 
 impl Url {
-    pub(crate) fn parse(text: &str) -> Result<Url, String> {
+    pub(crate) fn parse(text: &str) -> Result<Url, InvalidUrl> {
         check_request_uri(text)?;
         let (url, fragment) = text.split_once('#').unwrap_or((text, ""));
         // The fragment is not kept, but its escapes must be valid.
-        percent_decode(fragment, |_| true).map_err(|why| url_error_message(text, why))?;
-        Url::split_into_parts(url, UrlForm::Reference).map_err(|why| url_error_message(text, why))
+        percent_decode(fragment, |_| true).map_err(|cause| InvalidUrl::new(text, cause))?;
+        Url::split_into_parts(url, UrlForm::Reference).map_err(|cause| InvalidUrl::new(text, cause))
     }
 
     /// Returns the host name and the port. An IPv6 address loses its brackets, and a missing port
@@ -117,10 +132,6 @@ pub(crate) fn percent_decode(
     }
     bytes.extend(rest.bytes());
     Ok(bytes)
-}
-
-fn url_error_message(text: &str, why: impl std::fmt::Display) -> String {
-    format!("parse {:?}: {why}", &text[..text.floor_char_boundary(200)])
 }
 
 fn is_valid_scheme(text: &str) -> bool {
@@ -226,7 +237,7 @@ mod tests {
             assert_eq!(check_request_uri(text).is_ok(), is_url, "{text}");
             match Url::parse(text) {
                 Ok(url) => assert_eq!([url.scheme, url.host, url.path].join("|"), expected),
-                Err(why) => assert_eq!(why, url_error_message(text, expected)),
+                Err(why) => assert_eq!(why.to_string(), format!("parse {text:?}: {expected}")),
             }
         }
     }

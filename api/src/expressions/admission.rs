@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::{Arc, LazyLock};
 
 use serde_json::Value as Json;
-use skiff_cel::{ANY, Budget, Env, Fault, Program, Type, Value};
+use skiff_cel::{ANY, Budget, CompileError, Env, Fault, Program, Type, Value};
 
 use super::authorizer::{self, Access, Authorizer};
 
@@ -28,7 +28,7 @@ pub struct Options {
 impl Options {
     /// Compiles the expression of a policy variable, and declares the variable so that later
     /// expressions can read it.
-    pub fn declare(&mut self, name: &str, expression: &str) -> Result<Program, String> {
+    pub fn declare(&mut self, name: &str, expression: &str) -> Result<Program, CompileError> {
         // Move the list into an `Arc` temporarily. Copying it for each variable would take
         // quadratic time.
         let earlier_variables = Arc::new(std::mem::take(&mut self.variables));
@@ -50,7 +50,7 @@ impl Options {
             Ok(index) => self.variables[index].1 = ty,
             Err(index) => self.variables.insert(index, (name.to_owned(), ty)),
         }
-        compiled.map_err(|err| format!("compilation failed: {err}"))
+        compiled
     }
 }
 
@@ -187,7 +187,7 @@ pub struct Data<'a> {
     /// `authorizer.requestResource`.
     pub authorizer: Option<(Rc<dyn Authorizer>, Access)>,
     /// The name and the compiled expression of each of the policy's `variables`.
-    pub variables: &'a [(String, Result<Program, String>)],
+    pub variables: &'a [(String, Result<Program, CompileError>)],
 }
 
 /// The state while a policy's expressions are evaluated: the values of the variables and the

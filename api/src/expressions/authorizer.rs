@@ -15,8 +15,17 @@ use crate::validation::names;
 
 /// Makes the authorization decisions that CEL expressions request.
 pub trait Authorizer: Debug {
-    /// Returns whether the access is allowed, together with the reason for this decision.
-    fn decide(&self, access: &Access) -> Result<(bool, String), String>;
+    /// Decides whether the access is allowed.
+    fn decide(&self, access: &Access) -> Verdict;
+}
+
+/// The decision about an [`Access`]. It is also the CEL value that `check` returns.
+#[derive(Debug, PartialEq)]
+pub struct Verdict {
+    /// Whether the access is allowed.
+    pub is_allowed: bool,
+    /// The reason for the decision.
+    pub reason: String,
 }
 
 /// An action that needs an authorization decision. A CEL expression requests that decision.
@@ -179,7 +188,7 @@ pub const FUNCTIONS: &[Function] = &[
         overloads: &[method(&[Sig::Opaque(DECISION)], Sig::Bool)],
         body: |run, args| {
             let decision = decision_from_first_argument(run, args)?;
-            Ok(Value::Bool(matches!(decision.0, Ok((true, _)))))
+            Ok(Value::Bool(decision.is_allowed))
         },
     },
     Function {
@@ -187,20 +196,24 @@ pub const FUNCTIONS: &[Function] = &[
         overloads: &[method(&[Sig::Opaque(DECISION)], Sig::Text)],
         body: |run, args| {
             let decision = decision_from_first_argument(run, args)?;
-            Value::new_text(run, decision.0.as_ref().map_or("", |(_, reason)| reason))
+            Value::new_text(run, &decision.reason)
         },
     },
+    // Skiff's authorizer reads only its cache and cannot fail, so a decision never has an error.
     Function {
         name: "errored",
         overloads: &[method(&[Sig::Opaque(DECISION)], Sig::Bool)],
-        body: |run, args| Ok(Value::Bool(decision_from_first_argument(run, args)?.0.is_err())),
+        body: |run, args| {
+            decision_from_first_argument(run, args)?;
+            Ok(Value::Bool(false))
+        },
     },
     Function {
         name: "error",
         overloads: &[method(&[Sig::Opaque(DECISION)], Sig::Text)],
         body: |run, args| {
-            let decision = decision_from_first_argument(run, args)?;
-            Value::new_text(run, decision.0.as_ref().err().map_or("", |err| err))
+            decision_from_first_argument(run, args)?;
+            Value::new_text(run, "")
         },
     },
     // `jsonpatch.escapeKey` is unrelated to authorization. It is defined together with the
@@ -236,11 +249,7 @@ impl Opaque for AccessCheckBuilder {
     }
 }
 
-/// The CEL value that `check` returns: whether the access is allowed and why, or an error.
-#[derive(Debug, PartialEq)]
-struct AuthorizationDecision(Result<(bool, String), String>);
-
-impl Opaque for AuthorizationDecision {
+impl Opaque for Verdict {
     fn type_name(&self) -> &'static str {
         DECISION
     }
@@ -327,13 +336,13 @@ fn run_authorization_check<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Valu
     let verb = args.get(1).and_then(Value::as_str).ok_or(Fault::NoSuchOverload)?;
     run.charge(350_000)?;
     let access = Access { verb: verb.to_owned(), ..check.access.clone() };
-    Ok(Value::opaque(AuthorizationDecision(check.authorizer.decide(&access))))
+    Ok(Value::opaque(check.authorizer.decide(&access)))
 }
 
 fn decision_from_first_argument<'v>(
     run: &mut Run,
     args: &'v [Value<'_>],
-) -> Result<&'v AuthorizationDecision, Fault> {
+) -> Result<&'v Verdict, Fault> {
     run.charge(1)?;
     args.first().and_then(Value::downcast).ok_or(Fault::NoSuchOverload)
 }

@@ -12,7 +12,7 @@ pub mod type_check;
 
 use std::sync::Arc;
 
-use skiff_cel::{Env, Program, Type};
+use skiff_cel::{CompileError, Env, Program, Type};
 
 /// Returns the basic CEL environment, with the functions that every expression in an object may
 /// use.
@@ -20,18 +20,42 @@ pub fn env() -> Env {
     Env::new().with_library(quantity::FUNCTIONS).with_library(named_format::FUNCTIONS)
 }
 
-/// Compiles an expression whose result must have one of the `wanted` types. The returned error is
-/// worded so that it can be used as the `detail` of a field error.
-pub fn compile(env: &Env, source: &str, wanted: &[Type]) -> Result<Program, String> {
-    let program = env.compile(source).map_err(|err| format!("compilation failed: {err}"))?;
-    let actual = program.ty().to_string();
-    let names = wanted.iter().map(Type::to_string);
-    let names: Vec<String> = names.collect();
-    match &names[..] {
-        _ if names.contains(&actual) => Ok(program),
-        [name] => Err(format!("must evaluate to {name} but got {actual}")),
-        _ => Err(format!("must evaluate to one of [{}] but got {actual}", names.join(" "))),
+/// The reason why an expression in an object is invalid. The message is worded so that it can be
+/// the `detail` of a field error.
+#[derive(Debug, thiserror::Error)]
+pub enum ExpressionError {
+    /// The expression has a syntax error or a type error.
+    #[error("compilation failed: {0}")]
+    Compile(CompileError),
+    /// The expression's result has none of the allowed types.
+    #[error("must evaluate to {} but got {actual}", one_of(.wanted))]
+    ResultType {
+        /// The names of the allowed types.
+        wanted: Vec<String>,
+        /// The name of the result's type.
+        actual: String,
+    },
+    /// The result of a CRD's validation rule is not a boolean.
+    #[error("cel expression must evaluate to a bool")]
+    RuleNotBool,
+}
+
+fn one_of(names: &[String]) -> String {
+    match names {
+        [name] => name.clone(),
+        _ => format!("one of [{}]", names.join(" ")),
     }
+}
+
+/// Compiles an expression whose result must have one of the `wanted` types.
+pub fn compile(env: &Env, source: &str, wanted: &[Type]) -> Result<Program, ExpressionError> {
+    let program = env.compile(source).map_err(ExpressionError::Compile)?;
+    let actual = program.ty().to_string();
+    let wanted: Vec<String> = wanted.iter().map(Type::to_string).collect();
+    if !wanted.contains(&actual) {
+        return Err(ExpressionError::ResultType { wanted, actual });
+    }
+    Ok(program)
 }
 
 /// Returns the CEL environment for the selector of a DeviceClass, which has the variable `device`.

@@ -105,7 +105,9 @@ fn format_by_name(name: &str) -> Option<NamedFormat> {
             format("dns1035LabelPrefix", |text| names::service_name(text, true))
         }
         "labelValue" => format("labelValue", names::label_value),
-        "uri" => format("uri", |text| Vec::from_iter(skiff_cel::check_request_uri(text).err())),
+        "uri" => format("uri", |text| {
+            Vec::from_iter(skiff_cel::check_request_uri(text).err().map(|error| error.to_string()))
+        }),
         "uuid" => format("uuid", |text| error_if(!is_uuid(text), "does not match the UUID format")),
         "byte" => format("byte", |text| error_if(!is_base64(text), "invalid base64")),
         "date" => format("date", |text| error_if(!is_date(text), "invalid date")),

@@ -145,14 +145,6 @@ impl<'a> Value<'a> {
         Value::Map(Map::Record(record))
     }
 
-    /// Returns the items of a list, or `None` if the value is not a list.
-    pub fn items(&self) -> Option<impl Iterator<Item = Value<'a>> + '_> {
-        match self {
-            Value::List(list) => Some(list.iter()),
-            _ => None,
-        }
-    }
-
     /// Creates a string value from a copy of `text`. The memory is counted in `run` before the copy
     /// is made.
     pub fn new_text(run: &mut Run, text: &str) -> Result<Value<'a>, Fault> {

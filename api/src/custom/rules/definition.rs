@@ -120,7 +120,8 @@ impl ValidatorOfCelRules {
                         self.record_cost(cost, &field);
                     }
                     Some(Err(err)) => {
-                        self.add_error(&field, FieldReason::Invalid, written.clone(), err.clone());
+                        let detail = err.to_string();
+                        self.add_error(&field, FieldReason::Invalid, written.clone(), detail);
                     }
                     None => {}
                 }

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use skiff_cel::{Decl, DeclKind, Env, ListDecl, ListOrder, Program, Type, escape};
 
-use crate::expressions;
+use crate::expressions::{self, ExpressionError};
 use schema::RawSchema;
 
 pub use check::Outcome;
@@ -48,10 +48,10 @@ pub struct Rules {
 #[derive(Debug)]
 struct CompiledRule {
     source: String,
-    program: Result<Program, String>,
+    program: Result<Program, ExpressionError>,
     /// The rule's fixed error message. It is empty if the rule has no `message`.
     message: String,
-    message_program: Option<Result<Program, String>>,
+    message_program: Option<Result<Program, ExpressionError>>,
     reason: String,
     /// Errors are reported for the field at this path. The path is relative to the value that the
     /// rule checks. It is `None` if the rule's `fieldPath` is invalid.
@@ -180,9 +180,9 @@ impl CompiledRule {
         let message_program = (!message.trim().is_empty())
             .then(|| expressions::compile(&env, message, &[Type::Text]));
         let program = match env.compile(rule.string_keyword("rule")) {
-            Err(err) => Err(format!("compilation failed: {err}")),
+            Err(err) => Err(ExpressionError::Compile(err)),
             Ok(program) if matches!(program.ty(), Type::Bool) => Ok(program),
-            Ok(_) => Err("cel expression must evaluate to a bool".to_owned()),
+            Ok(_) => Err(ExpressionError::RuleNotBool),
         };
         CompiledRule {
             source: rule.string_keyword("rule").trim().to_owned(),

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use serde_json::{Map, Value};
-use skiff_cel::Pattern;
+use skiff_cel::{Pattern, PatternError};
 
 use super::{
     BRANCH_KEYWORDS, MAX_REPORTED, object_keyword, objects_in_list, property_schemas,
@@ -16,6 +16,15 @@ const MAX_STATES: usize = 500_000;
 
 /// Maximum estimated time for compiling all regular expressions in a schema, in nanoseconds.
 const MAX_COMPILE_WORK: usize = 3_000_000_000;
+
+/// The reason why a schema must not contain a regular expression.
+#[derive(Debug, thiserror::Error)]
+enum RegexError {
+    #[error(transparent)]
+    Invalid(#[from] PatternError),
+    #[error("all regular expressions of the schema together are too large")]
+    TotalTooLarge,
+}
 
 /// Validates regular expressions and adds up their sizes. Each valid expression is remembered and
 /// counted only once, because generated schemas repeat a few expressions many times.
@@ -60,12 +69,12 @@ impl<'a> PatternValidator<'a> {
         }
     }
 
-    fn validate_regex_and_add_its_size(&mut self, pattern: &'a str) -> Result<(), String> {
+    fn validate_regex_and_add_its_size(&mut self, pattern: &'a str) -> Result<(), RegexError> {
         let sized = Pattern::sized(pattern)?;
         self.total_states += sized.states();
         self.total_compile_work = self.total_compile_work.saturating_add(sized.setup_work());
         if self.total_states > MAX_STATES || self.total_compile_work > MAX_COMPILE_WORK {
-            return Err("all regular expressions of the schema together are too large".to_owned());
+            return Err(RegexError::TotalTooLarge);
         }
         Pattern::new(pattern)?;
         self.valid.insert(pattern);

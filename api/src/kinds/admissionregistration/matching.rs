@@ -33,7 +33,7 @@ pub(super) fn validate_cel_expression(
     path: &Path<'_>,
 ) {
     if let Err(err) = expressions::compile(env, source, wanted) {
-        errors.invalid(&path.child("expression"), source, err);
+        errors.invalid(&path.child("expression"), source, err.to_string());
     }
 }
 
@@ -202,7 +202,8 @@ pub(super) fn validate_and_declare_variables(
         if variable.expression.trim().is_empty() {
             errors.required(&path.child("expression"), "expression is not specified");
         } else if let Err(err) = options.declare(&variable.name, &variable.expression) {
-            errors.invalid(&path.child("expression"), variable.expression.as_str(), err);
+            let detail = expressions::ExpressionError::Compile(err).to_string();
+            errors.invalid(&path.child("expression"), variable.expression.as_str(), detail);
         }
     }
 }

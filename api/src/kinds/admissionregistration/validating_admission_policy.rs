@@ -97,7 +97,7 @@ impl Validate for ValidatingAdmissionPolicy {
             if !source.trim().is_empty()
                 && let Err(err) = expressions::compile(&message_env, source, &[Type::Text])
             {
-                errors.invalid(&path.child("messageExpression"), source, err);
+                errors.invalid(&path.child("messageExpression"), source, err.to_string());
             }
             for (field, value) in
                 [("message", text(&validation.message)), ("messageExpression", source)]
@@ -173,7 +173,7 @@ fn validate_audit_annotations(
         } else if source.len() > MAX_BYTES {
             errors.required(&path, format!("must not exceed {MAX_BYTES} bytes in length"));
         } else if let Err(err) = expressions::compile(env, source, &[Type::Text, Type::Null]) {
-            errors.invalid(&path, source, err);
+            errors.invalid(&path, source, err.to_string());
         }
     });
 }

@@ -111,7 +111,7 @@ fn validate_device_selectors(errors: &mut Errors, selectors: &[DeviceSelector], 
             } else if let Err(err) =
                 expressions::compile(&expressions::device_env(), source, &[Type::Bool])
             {
-                errors.invalid(&path, source, err);
+                errors.invalid(&path, source, err.to_string());
             }
         },
     );
