@@ -24,7 +24,6 @@ pub const NAME: &str = "skiff-dns";
 /// The host names and stub zones that the user has configured. All domain names are in lower case
 /// and have no final dot.
 #[derive(Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Settings {
     /// The host names with their addresses, in the ConfigMap's order. A name that begins with `*.`
     /// is a wildcard.

@@ -6,39 +6,58 @@
 
 use std::fmt;
 
+/// The mistake in a list of indexes. The messages are the same as in Kubernetes.
+#[derive(Debug, thiserror::Error)]
+pub enum IndexError {
+    /// This index is not a number.
+    #[error("cannot convert string to integer for index: {0:?}")]
+    NotANumber(String),
+    /// This index is not less than the number of completions.
+    #[error("too large index: {0:?}")]
+    TooLarge(String),
+    /// This range has more than one dash.
+    #[error(
+        "the fragment {0:?} violates the requirement that an index interval can have at most two \
+         parts separated by '-'"
+    )]
+    MalformedRange(String),
+    /// An index is not greater than the index before it.
+    #[error("non-increasing order, previous: {previous}, current: {current}")]
+    Unsorted {
+        /// The earlier index.
+        previous: i32,
+        /// The later index.
+        current: i32,
+    },
+}
+
 /// Validates a list of indexes that a user wrote, and returns the number of indexes in it. The
 /// indexes must be less than `end`, sorted and without duplicates.
-pub fn check(text: &str, end: i32) -> Result<i32, String> {
+pub fn check(text: &str, end: i32) -> Result<i32, IndexError> {
     let mut previous = None;
     let mut count = 0;
     for part in text.split(',').filter(|_| !text.is_empty()) {
         let number = |text: &str| match text.parse::<i32>() {
-            Ok(number) if number >= end => Err(format!("too large index: {text:?}")),
+            Ok(number) if number >= end => Err(IndexError::TooLarge(text.to_owned())),
             Ok(number) => Ok(number),
-            Err(_) => Err(format!("cannot convert string to integer for index: {text:?}")),
-        };
-        let unsorted = |previous: i32, current: i32| {
-            format!("non-increasing order, previous: {previous}, current: {current}")
+            Err(_) => Err(IndexError::NotANumber(text.to_owned())),
         };
         let (first, last) = match part.split_once('-') {
             Some((_, rest)) if rest.contains('-') => {
-                return Err(format!(
-                    "the fragment {part:?} violates the requirement that an index interval can \
-                     have at most two parts separated by '-'"
-                ));
+                return Err(IndexError::MalformedRange(part.to_owned()));
             }
             Some((first, last)) => {
                 let first = number(first)?;
                 let last = number(last)?;
                 if first >= last {
-                    return Err(unsorted(first, last));
+                    return Err(IndexError::Unsorted { previous: first, current: last });
                 }
                 (first, last)
             }
             None => (number(part)?, number(part)?),
         };
         if let Some(previous) = previous.filter(|previous| *previous >= first) {
-            return Err(unsorted(previous, first));
+            return Err(IndexError::Unsorted { previous, current: first });
         }
         count += last - first + 1;
         previous = Some(last);
@@ -190,7 +209,7 @@ mod tests {
             let got = check(text, 10);
             let same = match (&got, expected) {
                 (Ok(got), Ok(expected)) => *got == expected,
-                (Err(got), Err(expected)) => got.starts_with(expected),
+                (Err(got), Err(expected)) => got.to_string().starts_with(expected),
                 _ => false,
             };
             assert!(same, "{text}: {got:?}");

@@ -219,33 +219,52 @@ pub fn size_limit(volume: &PersistentVolume) -> Option<u64> {
     Some(bytes.next_multiple_of(MIB).max(8 * MIB))
 }
 
-/// Checks whether a claim can be bound to the volume that the claim requests by name. The error
-/// describes the mismatch in the same words as Kubernetes.
-pub fn mismatch(
-    volume: &PersistentVolume,
-    claim: &PersistentVolumeClaim,
-) -> Result<(), &'static str> {
+/// The reason why a claim cannot be bound to a volume. The messages are the same as in Kubernetes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Mismatch {
+    /// The volume is being deleted.
+    #[error("the volume is marked for deletion")]
+    Deleted,
+    /// The volume is smaller than the claim requests.
+    #[error("requested PV is too small")]
+    TooSmall,
+    /// The volume has another StorageClass.
+    #[error("storageClassName does not match")]
+    StorageClass,
+    /// The volume has another VolumeAttributesClass.
+    #[error("volumeAttributesClassName does not match")]
+    AttributesClass,
+    /// One side is a block device, and the other side is a file system.
+    #[error("incompatible volumeMode")]
+    VolumeMode,
+    /// The volume lacks an access mode that the claim requests.
+    #[error("incompatible accessMode")]
+    AccessMode,
+}
+
+/// Checks whether a claim can be bound to the volume that the claim requests by name.
+pub fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), Mismatch> {
     let offered = volume_spec_or_default(volume);
     let wanted = claim_spec_or_default(claim);
     if volume.metadata.deletion_timestamp.is_some() {
-        return Err("the volume is marked for deletion");
+        return Err(Mismatch::Deleted);
     }
     if storage_capacity(offered) < requested_storage(wanted) {
-        return Err("requested PV is too small");
+        return Err(Mismatch::TooSmall);
     }
     if class_of_volume(volume) != class_of_claim(claim).unwrap_or_default() {
-        return Err("storageClassName does not match");
+        return Err(Mismatch::StorageClass);
     }
     if !attributes_class_matches(offered, wanted) {
-        return Err("volumeAttributesClassName does not match");
+        return Err(Mismatch::AttributesClass);
     }
     if volume_mode_or_default(offered.volume_mode.as_deref())
         != volume_mode_or_default(wanted.volume_mode.as_deref())
     {
-        return Err("incompatible volumeMode");
+        return Err(Mismatch::VolumeMode);
     }
     if !offers_requested_access_modes(offered, wanted) {
-        return Err("incompatible accessMode");
+        return Err(Mismatch::AccessMode);
     }
     Ok(())
 }
@@ -483,11 +502,9 @@ mod tests {
             (json!({"accessModes": ["ReadOnlyMany"]}), Err("incompatible accessMode")),
         ];
         for (offer, expected) in cases {
-            assert_eq!(
-                mismatch(&volume("v", offer.clone()), &claim(json!({}))),
-                expected,
-                "{offer}"
-            );
+            let result = mismatch(&volume("v", offer.clone()), &claim(json!({})));
+            let message = result.map_err(|mismatch| mismatch.to_string());
+            assert_eq!(message, expected.map_err(str::to_owned), "{offer}");
         }
     }
 

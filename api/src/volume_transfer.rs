@@ -28,7 +28,6 @@ pub const TRAILER_BYTES: usize = 4096;
 
 /// An operation that fills a volume with data. The variant says where the data comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Transfer {
     /// An operation that moves the volume's data from its current node to another node.
     Move {
@@ -116,7 +115,6 @@ pub fn url(node: &str, volume: &str, action: &str, transfer: Option<&Transfer>) 
 /// `Progress` line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Report {
     /// The transfer is still running, and has processed this number of bytes.
     Progress(u64),
@@ -131,18 +129,29 @@ pub enum Report {
     Failed(String),
 }
 
+/// The reason why an agent has not completed a transfer.
+#[derive(Debug, thiserror::Error)]
+pub enum TransferError {
+    /// The agent's last report is [`Report::Kept`].
+    #[error("the volume already contains data")]
+    NotEmpty,
+    /// The agent has reported a failure with this cause.
+    #[error("{0}")]
+    Failed(String),
+    /// The agent's response has no final report.
+    #[error("the node's response ended before it reported the result of the transfer")]
+    Interrupted,
+}
+
 impl Report {
     /// Reads the last line of an agent's complete response, and returns whether the transfer
-    /// succeeded. The error gives the cause of a failure.
-    pub fn outcome(answer: &str) -> Result<(), String> {
+    /// succeeded.
+    pub fn outcome(answer: &str) -> Result<(), TransferError> {
         match serde_json::from_str(answer.lines().last().unwrap_or_default()) {
             Ok(Self::Done(_) | Self::Stepped(_)) => Ok(()),
-            Ok(Self::Kept) => Err("the volume already contains data".into()),
-            Ok(Self::Failed(why)) => Err(why),
-            Ok(Self::Progress(_)) | Err(_) => {
-                Err("the node's response ended before it reported the result of the transfer"
-                    .into())
-            }
+            Ok(Self::Kept) => Err(TransferError::NotEmpty),
+            Ok(Self::Failed(cause)) => Err(TransferError::Failed(cause)),
+            Ok(Self::Progress(_)) | Err(_) => Err(TransferError::Interrupted),
         }
     }
 }

@@ -223,9 +223,8 @@ struct Validation {
 impl Definition {
     /// Parses a CRD from its stored bytes. `revision` is the store revision at which it was
     /// written.
-    pub fn read(source: Source, revision: u64) -> Result<Self, String> {
-        let stored: Stored =
-            serde_json::from_slice((*source).as_ref()).map_err(|error| error.to_string())?;
+    pub fn read(source: Source, revision: u64) -> serde_json::Result<Self> {
+        let stored: Stored = serde_json::from_slice((*source).as_ref())?;
         let Stored { metadata, spec, status } = stored;
         let is_established = |condition: &Condition| {
             condition.r#type == super::ESTABLISHED && condition.status == "True"

@@ -176,7 +176,7 @@ fn appliers_own_fields_by_the_schema() {
             ".metadata.labels.a: expected string, got &value.valueUnstructured{Value:1}",
         ),
     ] {
-        let problems = check(&config, types.object()).unwrap_err();
+        let problems = check(&config, types.object()).unwrap_err().to_string();
         assert!(problems.contains(expected), "{problems}");
     }
 }

@@ -4,6 +4,7 @@
 //! Server-side apply always runs this check, regardless of the parameter `fieldValidation`.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use serde_json::Value;
 
@@ -15,9 +16,26 @@ use crate::shape::{ListType, Shape, Struct, truncate_path};
 /// Maximum number of problems that are reported. A request body can contain a million problems.
 const MAX_REPORTED: usize = 100;
 
+/// The ways in which an applied configuration differs from the definition of its kind. The message
+/// is the same as in Kubernetes.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub struct SchemaMismatch {
+    /// One line for each field that has a problem. The list is never empty.
+    problems: Vec<String>,
+}
+
+impl fmt::Display for SchemaMismatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.problems.as_slice() {
+            [problem] => f.write_str(problem),
+            many => write!(f, "errors:\n  {}", many.join("\n  ")),
+        }
+    }
+}
+
 /// Checks an applied configuration for unknown fields, values of the wrong type and duplicate list
-/// items. The error has the same text as in Kubernetes.
-pub fn check<'a>(config: &Value, object: impl Into<Type<'a>>) -> Result<(), String> {
+/// items.
+pub fn check<'a>(config: &Value, object: impl Into<Type<'a>>) -> Result<(), SchemaMismatch> {
     let mut problems = Vec::new();
     match object.into() {
         Type::BuiltIn(shape) => {
@@ -33,11 +51,7 @@ pub fn check<'a>(config: &Value, object: impl Into<Type<'a>>) -> Result<(), Stri
             check_value_against_crd_schema(config, schema, true, "", &mut problems)
         }
     }
-    match problems.as_slice() {
-        [] => Ok(()),
-        [problem] => Err(problem.clone()),
-        many => Err(format!("errors:\n  {}", many.join("\n  "))),
-    }
+    if problems.is_empty() { Ok(()) } else { Err(SchemaMismatch { problems }) }
 }
 
 fn check_built_in_value(
@@ -264,7 +278,7 @@ mod tests {
             (json!({"spec": {"a": 1}, "b": 2}), "errors:\n  .b: field not declared in schema\n  .spec.a: field not declared in schema"),
         ];
         for (config, expected) in cases {
-            assert_eq!(check(&config, deployment), Err(expected.to_owned()), "{config}");
+            assert_eq!(check(&config, deployment).unwrap_err().to_string(), expected, "{config}");
         }
         let valid = json!({"apiVersion": "apps/v1", "metadata": {"labels": null, "creationTimestamp": null},
             "spec": {"strategy": {"rollingUpdate": {"maxSurge": 1}}, "template": {"spec": {"containers": [
@@ -297,7 +311,7 @@ mod tests {
         let labels: serde_json::Map<String, Value> =
             (0..10_000).map(|index| (index.to_string(), json!(index))).collect();
         let config = json!({"metadata": {"labels": labels}});
-        let text = check(&config, Struct::named("core.v1.Pod").unwrap()).unwrap_err();
+        let text = check(&config, Struct::named("core.v1.Pod").unwrap()).unwrap_err().to_string();
         assert_eq!(text.lines().count(), MAX_REPORTED + 1);
     }
 }

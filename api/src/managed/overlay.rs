@@ -6,28 +6,41 @@
 use serde_json::Value;
 
 use super::tree::FieldGranularity;
-use super::{Type, check, merge};
+use super::{SchemaMismatch, Type, check, merge};
+
+/// The reason why a policy's configuration cannot be merged. The messages are the same as in
+/// Kubernetes.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OverlayError {
+    /// The configuration does not fit the object's type.
+    #[error("failed to convert patch object to typed object: {0}")]
+    Mismatch(SchemaMismatch),
+    /// The configuration sets lists or objects that can only be replaced as a whole.
+    #[error(
+        "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {}",
+        .paths.join(", ")
+    )]
+    Atomic {
+        /// The paths of these lists and objects.
+        paths: Vec<String>,
+    },
+}
 
 /// Merges an admission policy's configuration into an object, without removing any fields.
-/// `object_type` is `None` if the object's type is unknown. The errors have the same text as in
-/// Kubernetes.
+/// `object_type` is `None` if the object's type is unknown.
 pub fn overlay(
     object: Value,
     config: &Value,
     object_type: Option<Type<'_>>,
-) -> Result<Value, String> {
+) -> Result<Value, OverlayError> {
     let Some(object_type) = object_type else {
         return Ok(merge::merge_value(object, config, FieldGranularity::Any));
     };
-    check(config, object_type)
-        .map_err(|why| format!("failed to convert patch object to typed object: {why}"))?;
+    check(config, object_type).map_err(OverlayError::Mismatch)?;
     let mut atomic_paths = Vec::new();
     collect_atomic_paths(config, FieldGranularity::of_object(object_type), "", &mut atomic_paths);
     if !atomic_paths.is_empty() {
-        return Err(format!(
-            "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {}",
-            atomic_paths.join(", ")
-        ));
+        return Err(OverlayError::Atomic { paths: atomic_paths });
     }
     Ok(merge::merge_configuration(object, config, object_type))
 }
@@ -106,7 +119,8 @@ mod tests {
                 format!("{untyped}: .spec.replicasx: field not declared in schema"),
             ),
         ] {
-            assert_eq!(overlay(object.clone(), &config, Some(object_type)), Err(error));
+            let refusal = overlay(object.clone(), &config, Some(object_type)).unwrap_err();
+            assert_eq!(refusal.to_string(), error);
         }
         let any = overlay(json!({"a": {"b": 1}}), &json!({"a": {"c": 2}}), None);
         assert_eq!(any, Ok(json!({"a": {"b": 1, "c": 2}})));

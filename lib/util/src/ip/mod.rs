@@ -170,18 +170,29 @@ impl<T> From<T> for PerFamily<T> {
     }
 }
 
-impl<T: Copy + Into<IpNet> + FromStr<Err: fmt::Display>> FromStr for PerFamily<T> {
-    type Err = String;
+/// The reason why a text is not a [`PerFamily`]. `E` is the error of a single value.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError<E> {
+    /// One of the values is malformed.
+    #[error("{0}")]
+    Value(E),
+    /// Two of the values belong to the same IP family.
+    #[error("expected one value, or one for IPv4 and one for IPv6")]
+    RepeatedFamily,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl<T: Copy + Into<IpNet> + FromStr> FromStr for PerFamily<T> {
+    type Err = ParseError<T::Err>;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = |part: &str| {
             let part = range_without_leading_zeros(part.trim());
-            part.parse().map_err(|error: T::Err| error.to_string())
+            part.parse::<T>().map_err(ParseError::Value)
         };
         let values = text.split(',').map(parse).collect::<Result<Vec<T>, _>>()?;
         Self::first_of(values.iter().copied())
             .filter(|parsed| parsed.iter().count() == values.len())
-            .ok_or_else(|| "expected one value, or one for IPv4 and one for IPv6".to_owned())
+            .ok_or(ParseError::RepeatedFamily)
     }
 }
 
@@ -200,10 +211,10 @@ impl<T: fmt::Display> Serialize for PerFamily<T> {
 
 impl<'de, T> Deserialize<'de> for PerFamily<T>
 where
-    Self: FromStr<Err = String>,
+    Self: FromStr<Err: fmt::Display>,
 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+        String::deserialize(deserializer)?.parse::<Self>().map_err(serde::de::Error::custom)
     }
 }
 
