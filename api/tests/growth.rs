@@ -99,12 +99,15 @@ fn updates_of_built_in_lists() {
         let (old, new) = versions(size);
         let writer = Writer { manager: "m", subresource: "", api_version: "apps/v1", now: "" };
         let mut managers = Managers::default();
-        managers.apply(&json!({}), &old, shape, &writer, false).unwrap();
+        managers.apply(&json!({}), &old, shape, &writer, managed::OnConflict::Fail).unwrap();
         let stored = json!(managers);
         move || {
             managed::check(&new, shape).unwrap();
             let mut managers = Managers::parse(&stored).unwrap();
-            assert_eq!(managers.apply(&old, &new, shape, &writer, false).unwrap(), new);
+            assert_eq!(
+                managers.apply(&old, &new, shape, &writer, managed::OnConflict::Fail).unwrap(),
+                new
+            );
         }
     });
     grows_linearly("validation", 200, |size| {

@@ -14,7 +14,7 @@ pub(super) const COMMON_FIELD_NAMES: [&str; 3] = ["apiVersion", "kind", "metadat
 /// fields, in the form `spec.list[0].name`.
 pub fn prune(object: &mut Value, schema: &Schema) -> Vec<String> {
     let mut pruner = UnknownFieldRemover { path: String::new(), removed_paths: Vec::new() };
-    pruner.prune_value(object, Some(schema), true, false);
+    pruner.prune_value(object, Some(schema), Kept { common_fields: true, unknown_fields: false });
     pruner.removed_paths
 }
 
@@ -24,8 +24,23 @@ pub(super) fn remove_unknown_fields_in_nested_value(
     schema: &Schema,
 ) -> Vec<String> {
     let mut pruner = UnknownFieldRemover { path: String::new(), removed_paths: Vec::new() };
-    pruner.prune_value(value, Some(schema), schema.embedded, false);
+    pruner.prune_value(value, Some(schema), Kept::in_field(schema));
     pruner.removed_paths
+}
+
+/// The fields of an object that are kept although its schema does not declare them.
+#[derive(Clone, Copy)]
+struct Kept {
+    /// Whether to keep [`COMMON_FIELD_NAMES`], because the object is a complete resource.
+    common_fields: bool,
+    /// Whether to keep all unknown fields. The items of a list inherit this from the list.
+    unknown_fields: bool,
+}
+
+impl Kept {
+    fn in_field(schema: &Schema) -> Self {
+        Self { common_fields: schema.embedded, unknown_fields: false }
+    }
 }
 
 struct UnknownFieldRemover {
@@ -34,30 +49,18 @@ struct UnknownFieldRemover {
 }
 
 impl UnknownFieldRemover {
-    /// Removes the unknown fields in a value. `is_resource` is true if the value is a complete
-    /// object with its own metadata. `keeps_unknown` is true if the value is an item of a list that
-    /// preserves unknown fields.
-    fn prune_value(
-        &mut self,
-        value: &mut Value,
-        schema: Option<&Schema>,
-        is_resource: bool,
-        keeps_unknown: bool,
-    ) {
-        let keeps_unknown = keeps_unknown || schema.is_some_and(|schema| schema.preserves_unknown);
+    /// Removes the unknown fields in a value.
+    fn prune_value(&mut self, value: &mut Value, schema: Option<&Schema>, mut kept: Kept) {
+        kept.unknown_fields |= schema.is_some_and(|schema| schema.preserves_unknown);
         match value {
-            Value::Object(map) => self.prune_object(map, schema, is_resource, keeps_unknown),
+            Value::Object(map) => self.prune_object(map, schema, kept),
             Value::Array(items) => {
                 let item_schema = schema.and_then(|schema| schema.items.as_deref());
+                kept.common_fields = item_schema.is_some_and(|item| item.embedded);
                 let path_length = self.path.len();
                 for (index, value) in items.iter_mut().enumerate() {
                     self.path.push_str(&format!("[{index}]"));
-                    self.prune_value(
-                        value,
-                        item_schema,
-                        item_schema.is_some_and(|item| item.embedded),
-                        keeps_unknown,
-                    );
+                    self.prune_value(value, item_schema, kept);
                     self.path.truncate(path_length);
                 }
             }
@@ -65,16 +68,10 @@ impl UnknownFieldRemover {
         }
     }
 
-    fn prune_object(
-        &mut self,
-        map: &mut Map<String, Value>,
-        schema: Option<&Schema>,
-        is_resource: bool,
-        keeps_unknown: bool,
-    ) {
+    fn prune_object(&mut self, map: &mut Map<String, Value>, schema: Option<&Schema>, kept: Kept) {
         let path_length = self.path.len();
         map.retain(|name, value| {
-            if is_resource && COMMON_FIELD_NAMES.contains(&name.as_str()) {
+            if kept.common_fields && COMMON_FIELD_NAMES.contains(&name.as_str()) {
                 return true;
             }
             if path_length > 0 {
@@ -84,10 +81,10 @@ impl UnknownFieldRemover {
             let field_schema = schema.and_then(|schema| schema.field(name));
             let is_kept = match field_schema {
                 Some(field) => {
-                    self.prune_value(value, Some(field), field.embedded, false);
+                    self.prune_value(value, Some(field), Kept::in_field(field));
                     true
                 }
-                None => keeps_unknown,
+                None => kept.unknown_fields,
             };
             if !is_kept && self.removed_paths.len() < MAX_REPORTED {
                 self.removed_paths.push(self.path.clone());

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::catalogue::{Part, Resource};
-use crate::managed::{Managers, Writer, check};
+use crate::managed::{Managers, OnConflict, Writer, check};
 
 /// Returns the catalogue entries of a test CRD that has the given versions.
 fn catalogue_entries(versions: Value) -> Vec<&'static Resource> {
@@ -146,8 +146,9 @@ fn appliers_own_fields_by_the_schema() {
         "atomic": ["x"], "set": ["y"], "map": [{"n": 1, "v": "z"}], "one": {"a": "1"}, "any": {"deep": {"er": 1}}}});
     assert_eq!(check(&config, types.object()), Ok(()));
     let mut managers = Managers::default();
-    let object =
-        managers.apply(&json!({}), &config, types.object(), &writer("one"), false).unwrap();
+    let object = managers
+        .apply(&json!({}), &config, types.object(), &writer("one"), OnConflict::Fail)
+        .unwrap();
     assert_eq!(object, config);
     let fields = serde_json::to_value(&managers).unwrap()[0]["fieldsV1"].take();
     let expected = json!({"f:metadata": {"f:labels": {"f:a": {}}}, "f:spec": {
@@ -156,12 +157,14 @@ fn appliers_own_fields_by_the_schema() {
     assert_eq!(fields, expected);
 
     let more = json!({"spec": {"set": ["w"], "map": [{"n": 1, "p": "UDP"}]}});
-    let object = managers.apply(&object, &more, types.object(), &writer("two"), false).unwrap();
+    let object =
+        managers.apply(&object, &more, types.object(), &writer("two"), OnConflict::Fail).unwrap();
     assert_eq!(object["spec"]["set"], json!(["y", "w"]));
     assert_eq!(object["spec"]["map"].as_array().unwrap().len(), 2);
     let clash = json!({"spec": {"atomic": ["other"]}});
-    let refused =
-        managers.apply(&object, &clash, types.object(), &writer("two"), false).unwrap_err();
+    let refused = managers
+        .apply(&object, &clash, types.object(), &writer("two"), OnConflict::Fail)
+        .unwrap_err();
     assert_eq!(refused[0].fields.paths(1000), [".spec.atomic"]);
 
     for (config, expected) in [

@@ -4,7 +4,7 @@
 use jiff::civil::Date;
 use skiff_cel::{Fault, Function, Opaque, Overload, Sig, Value, global, method, named_format};
 
-use crate::validation::names;
+use crate::validation::names::{self, NameForm};
 
 const CEL_TYPE_NAME: &str = "kubernetes.NamedFormat";
 const FORMAT: Sig = Sig::Opaque(CEL_TYPE_NAME);
@@ -97,12 +97,14 @@ fn format_by_name(name: &str) -> Option<NamedFormat> {
         "dns1123Subdomain" => format("dns1123Subdomain", names::dns1123_subdomain),
         "dns1035Label" => format("dns1035Label", names::dns1035_label),
         "qualifiedName" => format("qualifiedName", names::qualified_name),
-        "dns1123LabelPrefix" => format("dns1123LabelPrefix", |text| names::label_name(text, true)),
+        "dns1123LabelPrefix" => {
+            format("dns1123LabelPrefix", |text| names::label_name(text, NameForm::Prefix))
+        }
         "dns1123SubdomainPrefix" => {
-            format("dns1123SubdomainPrefix", |text| names::subdomain_name(text, true))
+            format("dns1123SubdomainPrefix", |text| names::subdomain_name(text, NameForm::Prefix))
         }
         "dns1035LabelPrefix" => {
-            format("dns1035LabelPrefix", |text| names::service_name(text, true))
+            format("dns1035LabelPrefix", |text| names::service_name(text, NameForm::Prefix))
         }
         "labelValue" => format("labelValue", names::label_value),
         "uri" => format("uri", |text| {

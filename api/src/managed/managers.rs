@@ -58,6 +58,15 @@ struct ManagedFieldsEntry {
     fields: FieldSet,
 }
 
+/// What a server-side apply does if it changes a field that another manager owns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnConflict {
+    /// The apply fails.
+    Fail,
+    /// The field's ownership is taken from the other manager, as with `--force-conflicts`.
+    Force,
+}
+
 /// The fields that a server-side apply would change although another manager owns them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflict {
@@ -152,15 +161,15 @@ impl Managers {
 
     /// Performs a server-side apply, and returns the new object without defaults.
     ///
-    /// Unless `force` is true, changing a field of another manager is a conflict. The conflicts are
-    /// then returned, and the managers are not modified.
+    /// Changing a field of another manager is a conflict. With [`OnConflict::Fail`], the conflicts
+    /// are returned, and the managers are not modified.
     pub fn apply<'a>(
         &mut self,
         live: &Value,
         config: &Value,
         object_type: impl Into<Type<'a>>,
         writer: &Writer<'_>,
-        force: bool,
+        on_conflict: OnConflict,
     ) -> Result<Value, Vec<Conflict>> {
         let object_type = object_type.into();
         let mut managers = self.clone();
@@ -202,7 +211,7 @@ impl Managers {
             Type::Custom(_) => Cow::Borrowed(&live),
         };
         let Changes { written, removed } = compare(&live, &canonical_object, object_type);
-        if !force {
+        if on_conflict == OnConflict::Fail {
             // An explicit empty value can remove a value that another manager has set, so such a
             // removal is a conflict too.
             let mut changed = removed.intersection(&entry.fields);

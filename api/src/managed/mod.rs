@@ -41,7 +41,7 @@ pub use compare::{Changes, compare};
 pub use element::Element;
 pub use fields::fields;
 pub use last_applied::{KUBECTL, LAST_APPLIED, allowed_conflicts, sync_last_applied};
-pub use managers::{Conflict, Managers, Operation, Writer};
+pub use managers::{Conflict, Managers, OnConflict, Operation, Writer};
 pub use overlay::{OverlayError, overlay};
 pub use set::FieldSet;
 pub use types::{FieldTypes, Type};

@@ -36,7 +36,7 @@ fn apply_config_map(
 ) -> Result<Value, Vec<String>> {
     let map = struct_named("core.v1.ConfigMap");
     managers
-        .apply(live, &config, map, &writer(manager, T2), false)
+        .apply(live, &config, map, &writer(manager, T2), OnConflict::Fail)
         .map_err(|conflicts| conflict_lines(&conflicts))
 }
 
@@ -62,10 +62,12 @@ fn only_the_owner_sets_a_nullable_field_to_null() {
     let nulls = json!({"o": null, "l": null});
     for (manager, expected) in [("owner", &nulls), ("other", &full)] {
         let mut managers = Managers::default();
-        let live =
-            managers.apply(&json!({}), &full, object_type, &writer("owner", T1), false).unwrap();
-        let applied =
-            managers.apply(&live, &nulls, object_type, &writer(manager, T2), false).unwrap();
+        let live = managers
+            .apply(&json!({}), &full, object_type, &writer("owner", T1), OnConflict::Fail)
+            .unwrap();
+        let applied = managers
+            .apply(&live, &nulls, object_type, &writer(manager, T2), OnConflict::Fail)
+            .unwrap();
         assert_eq!(applied, *expected, "{manager}");
     }
 }
@@ -177,7 +179,8 @@ fn force_takes_fields_over() {
     let config = config_map_with(json!({"a": "2"}));
     let refused = apply_config_map(&mut managers, &live, "me", config.clone());
     assert_eq!(refused, Err(vec!["\"edit\" using v1 .data.a".to_owned()]));
-    let forced = managers.apply(&live, &config, config_map, &writer("me", T2), true).unwrap();
+    let forced =
+        managers.apply(&live, &config, config_map, &writer("me", T2), OnConflict::Force).unwrap();
     assert_eq!(forced["data"], json!({"a": "2", "b": "1"}));
     assert_eq!(owner_lines(&managers), ["me Apply: .data.a", "edit Update: .data .data.b"]);
 }
@@ -200,12 +203,15 @@ fn the_time_of_an_entry_changes_only_with_its_fields() {
     let config_map = struct_named("core.v1.ConfigMap");
     let mut managers = Managers::default();
     let config = config_map_with(json!({"a": "1"}));
-    let live = managers.apply(&json!({}), &config, config_map, &writer("me", T1), false).unwrap();
+    let live = managers
+        .apply(&json!({}), &config, config_map, &writer("me", T1), OnConflict::Fail)
+        .unwrap();
     let before = managers.clone();
-    let again = managers.apply(&live, &config, config_map, &writer("me", T2), false).unwrap();
+    let again =
+        managers.apply(&live, &config, config_map, &writer("me", T2), OnConflict::Fail).unwrap();
     assert_eq!((again, &managers), (live.clone(), &before));
     let more = config_map_with(json!({"a": "1", "b": "1"}));
-    managers.apply(&live, &more, config_map, &writer("me", T2), false).unwrap();
+    managers.apply(&live, &more, config_map, &writer("me", T2), OnConflict::Fail).unwrap();
     assert!(!managers.same_but_for_time(&before));
     assert!(serde_json::to_string(&managers).unwrap().contains(T2));
 }
@@ -251,11 +257,12 @@ fn atomic_fields_change_as_a_whole() {
     let service = struct_named("core.v1.Service");
     let mut managers = Managers::default();
     let a = json!({"spec": {"selector": {"a": "1"}, "externalIPs": ["1"]}});
-    let live = managers.apply(&json!({}), &a, service, &writer("a", T1), false).unwrap();
+    let live = managers.apply(&json!({}), &a, service, &writer("a", T1), OnConflict::Fail).unwrap();
     let b = json!({"spec": {"selector": {"b": "1"}}});
-    let refused = managers.apply(&live, &b, service, &writer("b", T2), false).unwrap_err();
+    let refused =
+        managers.apply(&live, &b, service, &writer("b", T2), OnConflict::Fail).unwrap_err();
     assert_eq!(conflict_lines(&refused), ["\"a\" .spec.selector"]);
-    let forced = managers.apply(&live, &b, service, &writer("b", T2), true).unwrap();
+    let forced = managers.apply(&live, &b, service, &writer("b", T2), OnConflict::Force).unwrap();
     assert_eq!(forced, json!({"spec": {"selector": {"b": "1"}, "externalIPs": ["1"]}}));
     assert_eq!(owner_lines(&managers), ["a Apply: .spec.externalIPs", "b Apply: .spec.selector"]);
 }
@@ -270,13 +277,16 @@ fn a_dropped_item_is_removed_with_its_defaults() {
     let mut managers = Managers::default();
     let two_containers =
         config(json!([{"name": "a"}, {"name": "b", "securityContext": {"privileged": true}}]));
-    let mut live =
-        managers.apply(&json!({}), &two_containers, deployment, &writer("me", T1), false).unwrap();
+    let mut live = managers
+        .apply(&json!({}), &two_containers, deployment, &writer("me", T1), OnConflict::Fail)
+        .unwrap();
     // Default values have no owner, so they are removed together with their parent.
     live["spec"]["template"]["spec"]["containers"][1]["imagePullPolicy"] = json!("Always");
     live["spec"]["strategy"]["rollingUpdate"] = json!({"maxSurge": 1});
     let one_container = json!({"metadata": {"name": "d"}, "spec": {"template": {"spec": {"containers": [{"name": "a"}]}}}});
-    let left = managers.apply(&live, &one_container, deployment, &writer("me", T2), false).unwrap();
+    let left = managers
+        .apply(&live, &one_container, deployment, &writer("me", T2), OnConflict::Fail)
+        .unwrap();
     assert_eq!(left, one_container);
 }
 
@@ -286,14 +296,14 @@ fn an_item_stays_while_another_manager_owns_a_part_of_it() {
     let mut managers = Managers::default();
     let both =
         json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a", "image": "i"}]}});
-    let live = managers.apply(&json!({}), &both, pod, &writer("a", T1), false).unwrap();
+    let live = managers.apply(&json!({}), &both, pod, &writer("a", T1), OnConflict::Fail).unwrap();
     let more =
         json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a", "tty": true}]}});
-    let live = managers.apply(&live, &more, pod, &writer("b", T1), false).unwrap();
+    let live = managers.apply(&live, &more, pod, &writer("b", T1), OnConflict::Fail).unwrap();
     let none = json!({"metadata": {"name": "p"}});
-    let left = managers.apply(&live, &none, pod, &writer("a", T2), false).unwrap();
+    let left = managers.apply(&live, &none, pod, &writer("a", T2), OnConflict::Fail).unwrap();
     assert_eq!(left["spec"]["containers"], json!([{"name": "a", "tty": true}]));
-    let left = managers.apply(&left, &none, pod, &writer("b", T2), false).unwrap();
+    let left = managers.apply(&left, &none, pod, &writer("b", T2), OnConflict::Fail).unwrap();
     assert_eq!(left, none);
 }
 
@@ -363,8 +373,9 @@ fn server_side_apply_takes_over_from_client_side_apply() {
     managers.update(compare(&live, &changed, config_map), &writer("edit", T1));
 
     let config = config_map_with(json!({"a": "2", "b": "2"}));
-    let conflicts =
-        managers.apply(&changed, &config, config_map, &writer(KUBECTL, T2), false).unwrap_err();
+    let conflicts = managers
+        .apply(&changed, &config, config_map, &writer(KUBECTL, T2), OnConflict::Fail)
+        .unwrap_err();
     assert_eq!(conflicts.len(), 2);
     let left = allowed_conflicts(conflicts.clone(), &changed, config_map, Some);
     assert_eq!(conflict_lines(&left), ["\"edit\" using v1 .data.b"]);
@@ -385,11 +396,13 @@ fn an_explicit_zero_value_conflicts_with_another_value() {
     let pod = struct_named("core.v1.Pod");
     let config = |host: Value| json!({"metadata": {"name": "p"}, "spec": {"hostNetwork": host}});
     let mut managers = Managers::default();
-    let live = managers.apply(&json!({}), &config(json!(true)), pod, &writer("a", T1), false);
+    let live =
+        managers.apply(&json!({}), &config(json!(true)), pod, &writer("a", T1), OnConflict::Fail);
     let live = live.unwrap();
-    let refused = managers.apply(&live, &config(json!(false)), pod, &writer("b", T2), false);
+    let refused =
+        managers.apply(&live, &config(json!(false)), pod, &writer("b", T2), OnConflict::Fail);
     assert_eq!(conflict_lines(&refused.unwrap_err()), [r#""a" .spec.hostNetwork"#]);
-    managers.apply(&live, &config(json!(false)), pod, &writer("b", T2), true).unwrap();
+    managers.apply(&live, &config(json!(false)), pod, &writer("b", T2), OnConflict::Force).unwrap();
     assert_eq!(owner_lines(&managers), ["b Apply: .spec.hostNetwork"]);
 }
 
@@ -496,15 +509,15 @@ proptest! {
         let other = with_other_notation(config.clone());
         for (first, second) in [(&config, &other), (&other, &config)] {
             let mut managers = Managers::default();
-            let mut live = managers.apply(&json!({}), first, deployment, &writer("me", T1), false).unwrap();
+            let mut live = managers.apply(&json!({}), first, deployment, &writer("me", T1), OnConflict::Fail).unwrap();
             crate::shape::canonicalize(&mut live, deployment).unwrap();
             let before = managers.clone();
-            let mut again = managers.apply(&live, second, deployment, &writer("me", T2), false).unwrap();
+            let mut again = managers.apply(&live, second, deployment, &writer("me", T2), OnConflict::Fail).unwrap();
             prop_assert_eq!(&managers, &before);
             crate::shape::canonicalize(&mut again, deployment).unwrap();
             prop_assert!(crate::shape::same(&live, &again, Shape::Struct(deployment)));
             // The other notation also causes no conflict when a different manager applies it.
-            prop_assert!(managers.apply(&live, second, deployment, &writer("you", T2), false).is_ok());
+            prop_assert!(managers.apply(&live, second, deployment, &writer("you", T2), OnConflict::Fail).is_ok());
         }
     }
 
@@ -512,9 +525,9 @@ proptest! {
     fn apply_is_idempotent(live in any_valid_config(), config in any_valid_config()) {
         let deployment = struct_named("apps.v1.Deployment");
         let mut managers = Managers::default();
-        let once = managers.apply(&live, &config, deployment, &writer("me", T1), true).unwrap();
+        let once = managers.apply(&live, &config, deployment, &writer("me", T1), OnConflict::Force).unwrap();
         let before = managers.clone();
-        let twice = managers.apply(&once, &config, deployment, &writer("me", T2), false).unwrap();
+        let twice = managers.apply(&once, &config, deployment, &writer("me", T2), OnConflict::Fail).unwrap();
         prop_assert_eq!(&twice, &once);
         prop_assert_eq!(managers, before);
     }
@@ -528,8 +541,8 @@ proptest! {
         managers.create(&live, deployment, &writer("creator", T1), |_| {});
         let named = json!({"metadata": {"name": "d"}});
         let before = managers.clone();
-        if let Ok(applied) = managers.apply(&live, &config, deployment, &writer("me", T1), false) {
-            let back = managers.apply(&applied, &named, deployment, &writer("me", T2), false).unwrap();
+        if let Ok(applied) = managers.apply(&live, &config, deployment, &writer("me", T1), OnConflict::Fail) {
+            let back = managers.apply(&applied, &named, deployment, &writer("me", T2), OnConflict::Fail).unwrap();
             // Use `compare` instead of `==`, because the order of list items may have changed.
             let same = compare(&without_empty_values(live), &without_empty_values(back), deployment);
             prop_assert!(same.is_empty(), "{:?}", same);
@@ -542,7 +555,7 @@ proptest! {
         let deployment = struct_named("apps.v1.Deployment");
         let config = without_empty_values(config);
         let mut managers = Managers::default();
-        let object = managers.apply(&live, &config, deployment, &writer("me", T1), true).unwrap();
+        let object = managers.apply(&live, &config, deployment, &writer("me", T1), OnConflict::Force).unwrap();
         let mut missing = fields(&config, deployment);
         missing.subtract(&fields(&object, deployment));
         prop_assert!(missing.is_empty(), "{:?}", missing.paths(usize::MAX));

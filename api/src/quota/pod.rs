@@ -20,16 +20,16 @@ const REQUIRED_WHEN_LIMITED: [&str; 6] =
 ///
 /// Main containers run in parallel, so their amounts are added up. Init containers run one after
 /// the other, so only the largest init container counts. A sidecar is added to every container that
-/// starts after it. Pod-level resources override the result. If `with_overhead` is true, the
-/// overhead of the pod's sandbox is added.
-pub fn amounts(pod: &Value, side: &str, with_overhead: bool) -> Usage {
-    total_for_pod(pod, side, with_overhead, |container| parse(&container["resources"][side]))
+/// starts after it. Pod-level resources override the result. The overhead of the pod's sandbox is
+/// not included.
+pub fn amounts(pod: &Value, side: &str) -> Usage {
+    total_for_pod(pod, side, |container| parse(&container["resources"][side]))
 }
 
-/// Returns the total requests or limits of a pod, like [`amounts`] with overhead. A container that
-/// is being resized counts with the larger of its old and new size.
-fn requests_or_limits_including_resize(pod: &Value, side: &str) -> Usage {
-    total_for_pod(pod, side, true, |container| {
+/// Returns the total requests or limits of a pod, like [`amounts`], but with the overhead. A
+/// container that is being resized counts with the larger of its old and new size.
+pub(super) fn requests_or_limits_including_resize(pod: &Value, side: &str) -> Usage {
+    let mut sum = total_for_pod(pod, side, |container| {
         let mut container_amounts = parse(&container["resources"][side]);
         let lists = ["containerStatuses", "initContainerStatuses"];
         let mut statuses = lists.into_iter().flat_map(|list| items(&pod["status"][list]));
@@ -40,15 +40,12 @@ fn requests_or_limits_including_resize(pod: &Value, side: &str) -> Usage {
             }
         }
         container_amounts
-    })
+    });
+    add_overhead(&mut sum, pod, side);
+    sum
 }
 
-fn total_for_pod(
-    pod: &Value,
-    side: &str,
-    with_overhead: bool,
-    amounts_of: impl Fn(&Value) -> Usage,
-) -> Usage {
+fn total_for_pod(pod: &Value, side: &str, amounts_of: impl Fn(&Value) -> Usage) -> Usage {
     let spec = &pod["spec"];
     let mut sum = Usage::new();
     for container in items(&spec["containers"]) {
@@ -69,20 +66,21 @@ fn total_for_pod(
     }
     keep_larger_amounts(&mut sum, peak);
     sum.extend(parse(&spec["resources"][side]));
-    if with_overhead {
-        let overhead = parse(&spec["overhead"]);
-        match side {
-            // A pod without a limit for a resource stays unlimited, so add the overhead only to
-            // existing limits.
-            "limits" => {
-                for (name, sum) in sum.iter_mut().filter(|(_, sum)| !sum.is_zero()) {
-                    *sum += overhead.get(name).copied().unwrap_or_default();
-                }
-            }
-            _ => add_usage(&mut sum, &overhead),
-        }
-    }
     sum
+}
+
+fn add_overhead(sum: &mut Usage, pod: &Value, side: &str) {
+    let overhead = parse(&pod["spec"]["overhead"]);
+    match side {
+        // A pod without a limit for a resource stays unlimited, so add the overhead only to
+        // existing limits.
+        "limits" => {
+            for (name, sum) in sum.iter_mut().filter(|(_, sum)| !sum.is_zero()) {
+                *sum += overhead.get(name).copied().unwrap_or_default();
+            }
+        }
+        _ => add_usage(sum, &overhead),
+    }
 }
 
 fn add_usage(sum: &mut Usage, more: &Usage) {

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use super::pod::requests_or_limits_including_resize;
 use super::*;
 
 fn now() -> Timestamp {
@@ -84,14 +85,14 @@ fn pod_requests_cover_init_containers_and_sidecars() {
         ),
     ];
     for (name, spec, expected) in cases {
-        let requests = amounts(&pod_with_spec(spec), "requests", true);
+        let requests = requests_or_limits_including_resize(&pod_with_spec(spec), "requests");
         assert_eq!(requests["cpu"], parse_quantity(expected), "{name}");
     }
     let limited = pod_with_spec(json!({
         "containers": [container("c", json!({}), json!({ "memory": "1Gi" }))],
         "overhead": { "cpu": "1", "memory": "1Gi" },
     }));
-    let limits = amounts(&limited, "limits", true);
+    let limits = requests_or_limits_including_resize(&limited, "limits");
     assert_eq!(limits["memory"], parse_quantity("2Gi"));
     assert!(!limits.contains_key("cpu"), "no limit stays none");
 }

@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
 use serde_json::Value;
 
 use super::lists::validate_each;
-use super::names::{self, NameRule};
+use super::names::{self, NameForm, NameRule};
 use crate::field::{Errors, FieldError, Path, json, list, text};
 
 /// The maximum total size of all annotation keys and values of one object.
@@ -80,12 +80,13 @@ pub(crate) fn validate_new_metadata(errors: &mut Errors, meta: &ObjectMeta, rule
     let prefix = text(&meta.generate_name);
     let namespace = text(&meta.namespace);
     if !prefix.is_empty() {
-        errors.invalid_each(&path.child("generateName"), prefix, (rules.name)(prefix, true));
+        let messages = (rules.name)(prefix, NameForm::Prefix);
+        errors.invalid_each(&path.child("generateName"), prefix, messages);
     }
     if name.is_empty() {
         errors.required(&path.child("name"), "name or generateName is required");
     } else {
-        errors.invalid_each(&path.child("name"), name, (rules.name)(name, false));
+        errors.invalid_each(&path.child("name"), name, (rules.name)(name, NameForm::Complete));
     }
     if !rules.namespaced {
         if !namespace.is_empty() {

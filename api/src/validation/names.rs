@@ -6,9 +6,17 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// A function that checks the name of an object and returns the error messages. If `prefix` is
-/// true, the value is a `generateName`, which may end with a dash.
-pub type NameRule = fn(name: &str, prefix: bool) -> Vec<String>;
+/// A function that checks the name of an object and returns the error messages.
+pub type NameRule = fn(name: &str, form: NameForm) -> Vec<String>;
+
+/// Whether a text is a complete name, or only the beginning of a name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NameForm {
+    /// A complete name.
+    Complete,
+    /// A prefix such as `generateName`, which may end with a dash.
+    Prefix,
+}
 
 const LABEL_MAX_BYTES: usize = 63;
 const SUBDOMAIN_MAX_BYTES: usize = 253;
@@ -365,36 +373,36 @@ pub fn http_header_name(value: &str) -> Vec<String> {
     )]
 }
 
-/// If `prefix` is true, replaces a trailing dash with a letter. A `generateName` prefix may end
-/// with a dash, and this lets the prefix pass the check for complete names.
-fn mask_trailing_dash(name: &str, prefix: bool) -> std::borrow::Cow<'_, str> {
+/// Replaces the trailing dash of a prefix with a letter, so that the prefix passes the check for
+/// complete names.
+fn mask_trailing_dash(name: &str, form: NameForm) -> std::borrow::Cow<'_, str> {
     match name.strip_suffix('-') {
-        Some(stem) if prefix && name.len() > 1 => format!("{stem}a").into(),
+        Some(stem) if form == NameForm::Prefix && name.len() > 1 => format!("{stem}a").into(),
         _ => name.into(),
     }
 }
 
 /// Checks that an object's name is a DNS subdomain, as most kinds require. Returns the error
 /// messages.
-pub fn subdomain_name(name: &str, prefix: bool) -> Vec<String> {
-    dns1123_subdomain(&mask_trailing_dash(name, prefix))
+pub fn subdomain_name(name: &str, form: NameForm) -> Vec<String> {
+    dns1123_subdomain(&mask_trailing_dash(name, form))
 }
 
 /// Checks that an object's name is a DNS label, as Namespaces and some other kinds require. Returns
 /// the error messages.
-pub fn label_name(name: &str, prefix: bool) -> Vec<String> {
-    dns1123_label(&mask_trailing_dash(name, prefix))
+pub fn label_name(name: &str, form: NameForm) -> Vec<String> {
+    dns1123_label(&mask_trailing_dash(name, form))
 }
 
 /// Checks that a Service's name is a DNS label that starts with a letter. Returns the error
 /// messages.
-pub fn service_name(name: &str, prefix: bool) -> Vec<String> {
-    dns1035_label(&mask_trailing_dash(name, prefix))
+pub fn service_name(name: &str, form: NameForm) -> Vec<String> {
+    dns1035_label(&mask_trailing_dash(name, form))
 }
 
 /// Checks only that an object's name can be used in a URL path, which is the rule for RBAC objects.
 /// Returns the error messages.
-pub fn path_segment_name(name: &str, _prefix: bool) -> Vec<String> {
+pub fn path_segment_name(name: &str, _form: NameForm) -> Vec<String> {
     path_segment(name)
 }
 
@@ -461,9 +469,9 @@ mod tests {
 
     #[test]
     fn a_name_prefix_may_end_in_a_dash() {
-        assert!(subdomain_name("web-", true).is_empty());
-        assert!(!subdomain_name("web-", false).is_empty());
-        assert!(!subdomain_name("-", true).is_empty());
+        assert!(subdomain_name("web-", NameForm::Prefix).is_empty());
+        assert!(!subdomain_name("web-", NameForm::Complete).is_empty());
+        assert!(!subdomain_name("-", NameForm::Prefix).is_empty());
     }
 
     #[test]

@@ -17,6 +17,15 @@ use crate::value::Constant;
 const CONVERSIONS: [&str; 8] =
     ["bool", "bytes", "double", "duration", "int", "string", "timestamp", "uint"];
 
+/// How a call is written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CallForm {
+    /// `name(args)`, or an operator.
+    Global,
+    /// `receiver.name(args)`.
+    Method,
+}
+
 impl TypeChecker<'_> {
     pub(super) fn type_check_function_call(
         &mut self,
@@ -48,7 +57,7 @@ impl TypeChecker<'_> {
         {
             let name = format!("{namespace}.{function}");
             if self.env.functions_named(&name).next().is_some() {
-                return self.resolve_overloads(expr.offset, &name, false, args.iter());
+                return self.resolve_overloads(expr.offset, &name, CallForm::Global, args.iter());
             }
         }
         if let Some(target) = target
@@ -62,12 +71,8 @@ impl TypeChecker<'_> {
                 function == "orValue",
             );
         }
-        self.resolve_overloads(
-            expr.offset,
-            function,
-            target.is_some(),
-            target.into_iter().chain(args),
-        )
+        let form = if target.is_some() { CallForm::Method } else { CallForm::Global };
+        self.resolve_overloads(expr.offset, function, form, target.into_iter().chain(args))
     }
 
     /// Checks the arguments of a call, and finds the overloads of the function `name` that accept
@@ -76,7 +81,7 @@ impl TypeChecker<'_> {
         &mut self,
         offset: usize,
         name: &str,
-        is_method: bool,
+        form: CallForm,
         args: impl Iterator<Item = &'x Expr<'s>>,
     ) -> CheckedExpr {
         let mut nodes = Vec::new();
@@ -99,9 +104,10 @@ impl TypeChecker<'_> {
         for function in self.env.functions_named(name) {
             is_declared = true;
             for overload in function.overloads {
-                let Some(ty) = overload
-                    .result_type_for_arguments(is_method, operands.iter().map(|arg| &arg.ty))
-                else {
+                let Some(ty) = overload.result_type_for_arguments(
+                    form == CallForm::Method,
+                    operands.iter().map(|arg| &arg.ty),
+                ) else {
                     continue;
                 };
                 if candidates.last().is_none_or(|last| !std::ptr::eq(*last, function)) {
@@ -120,14 +126,12 @@ impl TypeChecker<'_> {
                 });
             }
         }
+        if !is_declared {
+            let message = format!("undeclared reference to '{name}' (in container '')");
+            return self.report_error(offset, message);
+        }
         let Some((ty, estimate)) = result_type.zip(estimate) else {
-            return self.report_no_matching_overload(
-                offset,
-                name,
-                is_method,
-                is_declared,
-                &operands,
-            );
+            return self.report_no_matching_overload(offset, name, form, &operands);
         };
         let cost = operands.iter().fold(estimate.cost, |sum, arg| sum.plus(arg.cost));
         let precomputed = self.precompute_literal_arguments(name, &mut nodes, &argument_offsets);
@@ -148,19 +152,14 @@ impl TypeChecker<'_> {
         &mut self,
         offset: usize,
         name: &str,
-        is_method: bool,
-        is_declared: bool,
+        form: CallForm,
         args: &[Operand],
     ) -> CheckedExpr {
-        if !is_declared {
-            return self.report_error(
-                offset,
-                format!("undeclared reference to '{name}' (in container '')"),
-            );
-        }
         let types: Vec<String> = args.iter().map(|arg| arg.ty.to_string()).collect();
-        let types = match (is_method, &types[..]) {
-            (true, [receiver, args @ ..]) => format!("{receiver}.({})", args.join(", ")),
+        let types = match (form, &types[..]) {
+            (CallForm::Method, [receiver, args @ ..]) => {
+                format!("{receiver}.({})", args.join(", "))
+            }
             _ => format!("({})", types.join(", ")),
         };
         self.report_error(
@@ -229,7 +228,7 @@ impl TypeChecker<'_> {
         let false_type = &if_false.operand.ty;
         if !Type::Bool.accepts(&condition.operand.ty) || !true_type.accepts(false_type) {
             let operands = [condition.operand, if_true.operand, if_false.operand];
-            return self.report_no_matching_overload(offset, "_?_:_", false, true, &operands);
+            return self.report_no_matching_overload(offset, "_?_:_", CallForm::Global, &operands);
         }
         let ty = match (true_type, false_type) {
             (Type::Dyn, _) | (_, Type::Dyn) => Type::Dyn,
@@ -272,8 +271,7 @@ impl TypeChecker<'_> {
             return self.report_no_matching_overload(
                 offset,
                 name,
-                false,
-                true,
+                CallForm::Global,
                 &[operand.operand, key.operand],
             );
         };
@@ -301,8 +299,7 @@ impl TypeChecker<'_> {
                 return self.report_no_matching_overload(
                     offset,
                     name,
-                    true,
-                    true,
+                    CallForm::Method,
                     &[target.operand, other.operand],
                 );
             }
@@ -313,8 +310,7 @@ impl TypeChecker<'_> {
             return self.report_no_matching_overload(
                 offset,
                 name,
-                true,
-                true,
+                CallForm::Method,
                 &[target.operand, other.operand],
             );
         }

@@ -70,7 +70,7 @@ fn write_formatted_value(
     };
     // Writing to a string cannot fail.
     let _ = match (verb, value) {
-        ('s', _) => return write_value_as_string(run, out, value, false),
+        ('s', _) => return write_value_as_string(run, out, value, Spelling::Plain),
         ('d', Value::Int(value)) => write!(out, "{value}"),
         ('d', Value::Uint(value)) => write!(out, "{value}"),
         ('d', _) => return refuse("decimal clause can only be used on integers"),
@@ -189,14 +189,23 @@ fn format_scientific(number: f64, digits: usize) -> String {
     format!("{mantissa} × 10{}", exponent.chars().map(superscript).collect::<String>())
 }
 
-/// Appends `value` to `out`, as the placeholder `%s` formats it. Values inside lists and maps are
-/// written as CEL literals, so strings get quotes there. `as_literal` selects this form.
+/// How the placeholder `%s` writes a value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Spelling {
+    /// As plain text. This is for the argument itself.
+    Plain,
+    /// As a CEL literal, so that a string gets quotes. This is for the values in lists and maps.
+    Literal,
+}
+
+/// Appends `value` to `out`, as the placeholder `%s` formats it.
 fn write_value_as_string(
     run: &mut Run,
     out: &mut String,
     value: &Value<'_>,
-    as_literal: bool,
+    spelling: Spelling,
 ) -> Result<(), Fault> {
+    let as_literal = spelling == Spelling::Literal;
     run.work(20)?;
     let length_before = out.len();
     match value {
@@ -229,7 +238,7 @@ fn write_value_as_string(
             out.push('[');
             for (index, item) in list.iter().enumerate() {
                 out.push_str(if index > 0 { ", " } else { "" });
-                write_value_as_string(run, out, &item, true)?;
+                write_value_as_string(run, out, &item, Spelling::Literal)?;
             }
             out.push(']');
         }
@@ -238,9 +247,9 @@ fn write_value_as_string(
             let mut entries = Vec::with_capacity(map.size());
             for (key, value) in map.entries() {
                 let mut entry = String::new();
-                write_value_as_string(run, &mut entry, &key, true)?;
+                write_value_as_string(run, &mut entry, &key, Spelling::Literal)?;
                 entry.push(':');
-                write_value_as_string(run, &mut entry, &value, true)?;
+                write_value_as_string(run, &mut entry, &value, Spelling::Literal)?;
                 run.work(entry.len() / 4)?;
                 entries.push(entry);
             }

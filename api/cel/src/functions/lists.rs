@@ -74,12 +74,12 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "indexOf",
         overloads: INDEX_OF_OVERLOADS,
-        body: |run, args| index_of(run, args, false),
+        body: |run, args| index_of(run, args, End::First),
     },
     Function {
         name: "lastIndexOf",
         overloads: INDEX_OF_OVERLOADS,
-        body: |run, args| index_of(run, args, true),
+        body: |run, args| index_of(run, args, End::Last),
     },
     Function {
         name: "slice",
@@ -202,14 +202,21 @@ fn find_min_or_max<'a>(
     Ok(best)
 }
 
-fn index_of<'a>(run: &mut Run, args: &[Value<'a>], wants_last: bool) -> Result<Value<'a>, Fault> {
+/// Whether a function looks for the first or the last item of a list.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum End {
+    First,
+    Last,
+}
+
+fn index_of<'a>(run: &mut Run, args: &[Value<'a>], end: End) -> Result<Value<'a>, Fault> {
     let [_, wanted] = args else { return Err(Fault::NoSuchOverload) };
     let list = get_list_and_add_traversal_cost(run, args)?;
     let mut found = -1;
     for (index, item) in list.iter().enumerate() {
         if value::values_equal(run, &item, wanted)? {
             found = index as i64;
-            if !wants_last {
+            if end == End::First {
                 break;
             }
         }

@@ -43,12 +43,12 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "_==_",
         overloads: EQUALITY_OVERLOADS,
-        body: |run, args| test_equality(run, args, true),
+        body: |run, args| Ok(Value::Bool(operands_are_equal(run, args)?)),
     },
     Function {
         name: "_!=_",
         overloads: EQUALITY_OVERLOADS,
-        body: |run, args| test_equality(run, args, false),
+        body: |run, args| Ok(Value::Bool(!operands_are_equal(run, args)?)),
     },
     Function {
         name: "_<_",
@@ -120,11 +120,10 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// Implements `==` if `wanted` is true, and `!=` if `wanted` is false.
-fn test_equality<'a>(run: &mut Run, args: &[Value<'a>], wanted: bool) -> Result<Value<'a>, Fault> {
+fn operands_are_equal(run: &mut Run, args: &[Value<'_>]) -> Result<bool, Fault> {
     let [a, b] = args else { return Err(Fault::NoSuchOverload) };
     add_comparison_cost(run, a, b)?;
-    Ok(Value::Bool(value::values_equal(run, a, b)? == wanted))
+    value::values_equal(run, a, b)
 }
 
 fn add_comparison_cost(run: &mut Run, a: &Value<'_>, b: &Value<'_>) -> Result<(), Fault> {

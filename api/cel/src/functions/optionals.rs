@@ -4,6 +4,7 @@
 use std::rc::Rc;
 
 use super::Sig::{A, Bool, Dyn};
+use super::lists::End;
 use super::{Function, Sig, global, method};
 use crate::run::{Fault, Run};
 use crate::value::Value;
@@ -63,12 +64,12 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function {
         name: "first",
         overloads: &[method(&[Sig::List(&A)], OPTIONAL)],
-        body: |run, args| first_or_last_item(run, args, false),
+        body: |run, args| first_or_last_item(run, args, End::First),
     },
     Function {
         name: "last",
         overloads: &[method(&[Sig::List(&A)], OPTIONAL)],
-        body: |run, args| first_or_last_item(run, args, true),
+        body: |run, args| first_or_last_item(run, args, End::Last),
     },
     Function {
         name: "optional.unwrap",
@@ -82,14 +83,10 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-fn first_or_last_item<'a>(
-    run: &mut Run,
-    args: &[Value<'a>],
-    wants_last: bool,
-) -> Result<Value<'a>, Fault> {
+fn first_or_last_item<'a>(run: &mut Run, args: &[Value<'a>], end: End) -> Result<Value<'a>, Fault> {
     run.charge(1)?;
     let [Value::List(list)] = args else { return Err(Fault::NoSuchOverload) };
-    let index = if wants_last { list.len().wrapping_sub(1) } else { 0 };
+    let index = if end == End::Last { list.len().wrapping_sub(1) } else { 0 };
     Ok(Value::Optional(list.get(index).map(Rc::new)))
 }
 

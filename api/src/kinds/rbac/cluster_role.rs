@@ -3,8 +3,8 @@
 
 use k8s_openapi::api::rbac::v1::ClusterRole;
 
-use super::RBAC;
 use super::role::validate_policy_rules;
+use super::{RBAC, Scope};
 use crate::catalogue::{Resource, Typed, Validate};
 use crate::field::{Errors, Path, json, list};
 use crate::table;
@@ -28,7 +28,7 @@ impl Validate for ClusterRole {
     const META: MetaRules = super::CLUSTER_META;
 
     fn validate(errors: &mut Errors, role: &Self) {
-        validate_policy_rules(errors, list(&role.rules), false);
+        validate_policy_rules(errors, list(&role.rules), Scope::Cluster);
         if let Some(aggregation) = &role.aggregation_rule {
             let path = Path::root("aggregationRule.clusterRoleSelectors");
             let selectors = list(&aggregation.cluster_role_selectors);

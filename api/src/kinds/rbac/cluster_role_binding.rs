@@ -2,11 +2,11 @@
 
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 
-use super::RBAC;
 use super::role_binding::{
     PRINTER, set_default_api_groups, validate_role_ref, validate_role_ref_unchanged,
     validate_subjects,
 };
+use super::{RBAC, Scope};
 use crate::catalogue::{Part, Resource, Typed, Validate};
 use crate::field::{Errors, list};
 use crate::validation::MetaRules;
@@ -34,7 +34,7 @@ impl Validate for ClusterRoleBinding {
 
     fn validate(errors: &mut Errors, binding: &Self) {
         validate_role_ref(errors, &binding.role_ref, &["ClusterRole"]);
-        validate_subjects(errors, list(&binding.subjects), false);
+        validate_subjects(errors, list(&binding.subjects), Scope::Cluster);
     }
 
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {

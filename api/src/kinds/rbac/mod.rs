@@ -13,6 +13,13 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 const META: MetaRules = MetaRules::namespaced(names::path_segment_name);
 const CLUSTER_META: MetaRules = MetaRules::cluster(names::path_segment_name);
 
+/// Where a role or a binding applies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Namespace,
+    Cluster,
+}
+
 /// The base for the catalogue entries of this API group. It contains the fields that they share.
 const RBAC: Resource = Resource { group: GROUP, ..Resource::BASE };
 

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::rbac::v1::{PolicyRule, Role};
 
-use super::RBAC;
+use super::{RBAC, Scope};
 use crate::catalogue::{Resource, Typed, Validate};
 use crate::field::{Errors, Path, json, list};
 use crate::table;
@@ -21,11 +21,11 @@ impl Validate for Role {
     const META: MetaRules = super::META;
 
     fn validate(errors: &mut Errors, role: &Self) {
-        validate_policy_rules(errors, list(&role.rules), true);
+        validate_policy_rules(errors, list(&role.rules), Scope::Namespace);
     }
 }
 
-pub(super) fn validate_policy_rules(errors: &mut Errors, rules: &[PolicyRule], namespaced: bool) {
+pub(super) fn validate_policy_rules(errors: &mut Errors, rules: &[PolicyRule], scope: Scope) {
     let path = Path::root("rules");
     for (index, rule) in rules.iter().enumerate() {
         let path = path.index(index);
@@ -35,7 +35,7 @@ pub(super) fn validate_policy_rules(errors: &mut Errors, rules: &[PolicyRule], n
         let urls = list(&rule.non_resource_urls);
         if !urls.is_empty() {
             let path = path.child("nonResourceURLs");
-            if namespaced {
+            if scope == Scope::Namespace {
                 let detail = "namespaced rules cannot apply to non-resource URLs";
                 errors.invalid(&path, json(urls), detail);
             }

@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::rbac::v1::{RoleBinding, RoleRef, Subject};
 
-use super::{GROUP, RBAC};
+use super::{GROUP, RBAC, Scope};
 use crate::catalogue::{Part, Resource, Typed, Validate};
 use crate::field::{Errors, Path, fill_text, json, list, text};
 use crate::table::{self, AGE, Column, NAME, Printer};
@@ -46,7 +46,7 @@ impl Validate for RoleBinding {
 
     fn validate(errors: &mut Errors, binding: &Self) {
         validate_role_ref(errors, &binding.role_ref, &["ClusterRole", "Role"]);
-        validate_subjects(errors, list(&binding.subjects), true);
+        validate_subjects(errors, list(&binding.subjects), Scope::Namespace);
     }
 
     /// Validates an update of a RoleBinding. `roleRef` is immutable, but the subjects may change.
@@ -71,7 +71,7 @@ pub(super) fn validate_role_ref_unchanged(errors: &mut Errors, new: &RoleRef, ol
 
 /// Validates the subjects of a binding. As in Kubernetes, a ServiceAccount subject needs a
 /// namespace only in a ClusterRoleBinding.
-pub(super) fn validate_subjects(errors: &mut Errors, subjects: &[Subject], namespaced: bool) {
+pub(super) fn validate_subjects(errors: &mut Errors, subjects: &[Subject], scope: Scope) {
     let path = Path::root("subjects");
     for (index, subject) in subjects.iter().enumerate() {
         let path = path.index(index);
@@ -88,7 +88,7 @@ pub(super) fn validate_subjects(errors: &mut Errors, subjects: &[Subject], names
                 if !group.is_empty() {
                     errors.not_supported(&path.child("apiGroup"), group, &[""]);
                 }
-                if !namespaced && text(&subject.namespace).is_empty() {
+                if scope == Scope::Cluster && text(&subject.namespace).is_empty() {
                     errors.required(&path.child("namespace"), "");
                 }
             }

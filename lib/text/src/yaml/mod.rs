@@ -35,7 +35,8 @@ pub use encoding::decode;
 pub use error::Error;
 pub use node::{Content, Node};
 pub use scalar::Scalar;
-use tree::{Dialect, ParsedYaml, TreeSize};
+pub use tree::Dialect;
+use tree::{ParsedYaml, TreeSize};
 pub use write::write;
 
 /// The maximum size of a YAML document from an API client, after its aliases are expanded. The

@@ -52,8 +52,9 @@ pub(crate) struct ParsedYaml {
 }
 
 /// The set of rules that decides how YAML keys and scalars are interpreted.
-#[derive(Clone, Copy, Default, PartialEq)]
-pub(crate) enum Dialect {
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub enum Dialect {
+    /// The rules of the API server and of kubectl.
     #[default]
     Kubernetes,
     /// YAML is interpreted as Kustomize does it:

@@ -29,20 +29,16 @@ static DECLARED_SCOPES: OnceLock<Vec<Scope>> = OnceLock::new();
 /// running command.
 #[derive(Debug)]
 pub struct Scope {
-    commands: &'static [&'static str],
-    needs_root: bool,
-    flags: Vec<String>,
+    /// The rule applies to command lines that start with one of these, such as `skiff lab`.
+    pub commands: &'static [&'static str],
+    /// Whether these commands need root.
+    pub needs_root: bool,
+    /// The flags to add. Each flag is either empty or has the form that
+    /// [`PathFlag::with`](super::PathFlag::with) returns, such as `" --dir /tmp/lab"`.
+    pub flags: Vec<String>,
 }
 
 impl Scope {
-    /// Creates a rule that adds `flags`, and `sudo` if needed, to commands that messages suggest.
-    /// The rule applies to command lines that start with one of `commands`, such as `skiff lab`.
-    /// Each flag is either empty or has the form that [`PathFlag::with`](crate::advice::PathFlag::with)
-    /// returns, such as `" --dir /tmp/lab"`.
-    pub fn new(commands: &'static [&'static str], needs_root: bool, flags: Vec<String>) -> Self {
-        Self { commands, needs_root, flags }
-    }
-
     fn includes_command(&self, command: &str) -> bool {
         let mut remainders = self.commands.iter().filter_map(|start| command.strip_prefix(*start));
         !command.contains('\n') && remainders.any(|rest| rest.is_empty() || rest.starts_with(' '))
@@ -156,7 +152,7 @@ mod tests {
     #[test]
     fn a_remedy_stays_in_the_cluster_of_its_trace() {
         let flags = vec![" --context lab".into(), " -n shop".into()];
-        let scopes = [Scope::new(&["skiffctl"], false, flags)];
+        let scopes = [Scope { commands: &["skiffctl"], needs_root: false, flags }];
         for (remedy, expected) in [
             ("run: skiffctl delete pod/a -n b", "run: skiffctl --context lab delete pod/a -n b"),
             ("See it (skiffctl trace a).", "See it (skiffctl --context lab trace a)."),
@@ -172,8 +168,12 @@ mod tests {
     #[test]
     fn commands_of_a_scope_get_what_they_lack() {
         let scopes = [
-            Scope::new(&["skiff lab"], true, vec![" --dir /d".into(), String::new()]),
-            Scope::new(&["skiffctl"], false, vec![" -n shop".into()]),
+            Scope {
+                commands: &["skiff lab"],
+                needs_root: true,
+                flags: vec![" --dir /d".into(), String::new()],
+            },
+            Scope { commands: &["skiffctl"], needs_root: false, flags: vec![" -n shop".into()] },
         ];
         let prefix_for = |name: &str, needs_root: bool| match needs_root {
             true => format!("sudo {name}"),

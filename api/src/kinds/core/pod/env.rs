@@ -166,7 +166,7 @@ pub(super) fn validate_env_from(errors: &mut Errors, sources: &[EnvFromSource], 
             validate_referenced_name(
                 errors,
                 name,
-                |name| names::subdomain_name(name, true),
+                |name| names::subdomain_name(name, names::NameForm::Prefix),
                 &item_path.child(field).child("name"),
             );
         }

@@ -2,7 +2,7 @@
 //! no-break space.
 
 use super::{Written, in_text};
-use crate::yaml::{Error, read_all};
+use crate::yaml::{Dialect, Error, read_all};
 
 /// A valid file with two documents. The values of the first document contain everything that would
 /// be a mistake outside of a value.
@@ -149,7 +149,8 @@ fn values_of_the_wrong_type_get_a_remedy() {
         ("- cont", "  cont", "spec.containers[0].ports", "[]v1.Port", 23, "must be a list, but"),
     ];
     for (from, to, path, wanted, line, expected) in cases {
-        let written = Written::all(&file_with_change(from, to), false).remove(1).remove(0);
+        let written =
+            Written::all(&file_with_change(from, to), Dialect::Kubernetes).remove(1).remove(0);
         assert_message_starts_with(
             written.wrong_type(path, wanted),
             &format!("line {line}: {path} {expected}"),
@@ -161,7 +162,8 @@ fn values_of_the_wrong_type_get_a_remedy() {
 fn only_the_failed_object_and_field_are_blamed() {
     let text = file_with_change("name: web", "name: “web”");
     assert_eq!(read_all(&text).unwrap()[0]["data"]["price"], "5\u{a0}€ – “cheap”");
-    let [notes, pod] = [0, 1].map(|document| Written::all(&text, false).remove(document).remove(0));
+    let [notes, pod] =
+        [0, 1].map(|document| Written::all(&text, Dialect::Kubernetes).remove(document).remove(0));
     assert_message_starts_with(notes.misread(), "");
     assert_message_starts_with(notes.in_mappings(&["labels"]), "");
     assert_message_starts_with(notes.in_field("data[page]"), "");
@@ -172,7 +174,7 @@ fn only_the_failed_object_and_field_are_blamed() {
     assert_message_starts_with(pod.misread(), "line 15: metadata.name has a typographic quote");
 
     let list = "kind: List\nitems:\n- kind: A\n- kind: B\n  labels: {a: b–c}";
-    let second = Written::all(list, false).remove(0).remove(1);
+    let second = Written::all(list, Dialect::Kubernetes).remove(0).remove(1);
     assert_eq!(second.line("kind"), 4);
     assert_message_starts_with(second.in_mappings(&["labels"]), "line 5: a has a typographic dash");
 }

@@ -53,12 +53,10 @@ pub struct Written {
 
 impl Written {
     /// Returns the objects of each non-empty document in `text`. The objects are the items if the
-    /// document is a `List`, and otherwise the document itself. If `as_kustomize` is true, the text
-    /// is parsed as by [`crate::yaml::read_all_as_kustomize`].
-    pub fn all(text: &str, as_kustomize: bool) -> Vec<Vec<Self>> {
+    /// document is a `List`, and otherwise the document itself.
+    pub fn all(text: &str, dialect: Dialect) -> Vec<Vec<Self>> {
         let text = normalize_line_breaks(text);
         let lines: Rc<[String]> = text.lines().map(String::from).collect();
-        let dialect = if as_kustomize { Dialect::Kustomize } else { Dialect::Kubernetes };
         let tree = ParsedYaml::parse_with_yaml_dialect(
             &text,
             TreeSize::size_limit_for_user_file(&text),
@@ -84,7 +82,7 @@ impl Written {
 
     /// Returns the first object in `text`, or `None` if the text is empty or cannot be parsed.
     pub fn first(text: &str) -> Option<Self> {
-        Self::all(text, false).into_iter().flatten().next()
+        Self::all(text, Dialect::Kubernetes).into_iter().flatten().next()
     }
 
     /// Returns the parsed object as a JSON value, or null if it cannot be converted.
