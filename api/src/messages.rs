@@ -3,7 +3,7 @@
 //!
 //! The writer and the reader of a message use the same constant from this module. If the reader
 //! must extract values from a message, there is a pair of functions. One builds the message, and
-//! the other parses it. Older agents, kubelets and users' scripts use these phrases too, so the
+//! the other parses it. Stored objects, kubelets and users' scripts use these phrases too, so the
 //! phrases must never change.
 
 use std::fmt::Display;

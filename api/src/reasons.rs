@@ -1,7 +1,7 @@
 //! The `reason` values in Events, conditions and container states. This module has the values that
 //! Skiff's diagnosis looks for, as in `skiffctl trace`.
 //!
-//! Older agents, kubelets and users' scripts use these words too, so the words must never change.
+//! Stored objects, kubelets and users' scripts use these words too, so they must never change.
 //! [`messages`](crate::messages) has the same role for the messages that accompany the reasons.
 
 // The values of a pod's `status.reason`.

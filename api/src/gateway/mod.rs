@@ -37,9 +37,8 @@ pub const IMAGE: &str = "skiff/gateway:built-in";
 /// The command of the gateway pods' startup probe. The command waits until the gateway serves its
 /// routes.
 ///
-/// A gateway pod runs the Skiff binary of its node. An older release of that binary may not know
-/// `--wait-until-started`. Because of `--help`, such a binary succeeds at once instead of rejecting
-/// the unknown flag.
+/// A gateway pod runs the Skiff binary of its node. During a rolling upgrade, that may be Skiff
+/// 0.1.6, which recognizes the probe only by these exact arguments.
 pub const STARTUP_PROBE: [&str; 4] = ["/skiff", "gateway", "--help", "--wait-until-started"];
 /// The gateway's pods serve statistics, explanations and shared rate limits on this port. Except
 /// for the health check, a request needs the token from the gateway's Secret.
@@ -141,8 +140,8 @@ pub fn service_type(frontend: &Value) -> &str {
     }
 }
 
-/// Hashes `text` into ten hex digits, for use in object names. The result is the same in every
-/// release.
+/// Hashes `text` into ten hex digits, for use in object names. Stored objects have these
+/// names, so the result must never change.
 pub fn short_hash(text: &str) -> String {
     Sha256::digest(text)[..5].iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -21,12 +21,10 @@ use serde_json::{Map, Value, json};
 use crate::catalogue::{Catalogue, Resource};
 
 /// The `Content-Type` of a response that contains the OpenAPI v2 document as protobuf.
+///
+/// kubectl's `Accept` header has `v2@v1.0` instead of `v2.v1.0`. A response must not repeat that
+/// spelling, because `@` is not allowed in a media type and Go's parser rejects it.
 pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
-
-/// kubectl requests the protobuf document with this media type in its `Accept` header. A response
-/// must not repeat this type, because `@` is not allowed in a media type and Go's parser rejects
-/// it.
-pub const V2_PROTOBUF_ASKED: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 
 /// The version of the OpenAPI specification that a generated document follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,7 +134,7 @@ pub fn v2(catalogue: &Catalogue) -> Value {
     })
 }
 
-/// Generates the OpenAPI v2 document as protobuf, for clients that request [`V2_PROTOBUF_ASKED`].
+/// Generates the OpenAPI v2 document as protobuf, with the media type [`V2_PROTOBUF`].
 pub fn v2_protobuf(catalogue: &Catalogue) -> Vec<u8> {
     proto::encode_v2_document(&v2(catalogue))
 }
