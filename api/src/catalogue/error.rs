@@ -8,7 +8,8 @@ use crate::shape::{self, InvalidQuantity, InvalidTime, Struct, WrongType};
 /// message has Kubernetes' wording.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// A field has a value of the wrong type.
+    /// A field has a value of the wrong type. The message has the words of Go's JSON decoder,
+    /// because users search for that text.
     #[error(
         "json: cannot unmarshal {got} into Go struct field {owner}.{path} of type {wanted}",
         got = .field.got,
@@ -44,7 +45,7 @@ pub enum DecodeError {
         /// The field's value.
         value: Value,
     },
-    /// [`Outline::decode_for_ingress`](super::Outline::decode_for_ingress) lacks the kind's decoder.
+    /// [`super::Outline::decode_for_ingress`] has no decoder for the kind.
     #[error("cannot decode an object of kind {kind}, because an Ingress cannot refer to this kind")]
     UnrelatedToIngress {
         /// The object's kind.
