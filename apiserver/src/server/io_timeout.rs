@@ -15,7 +15,6 @@
 use std::future::Future as _;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -63,23 +62,6 @@ impl Tunnel {
             Some(Some(access)) if access.is_lost(context) => Err(access_lost_error()),
             _ => Ok(()),
         }
-    }
-}
-
-/// A shared flag. It is set when a connection relays data that the API server did not generate. An
-/// example is a tunnel for `kubectl exec`. The flag is never cleared.
-#[derive(Clone, Default)]
-pub(crate) struct TunnelFlag(Arc<AtomicBool>);
-
-impl TunnelFlag {
-    /// Marks the connection as a tunnel. All clones of this `TunnelFlag` see the change.
-    pub(crate) fn mark_as_tunnel(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether this flag or any of its clones has been set.
-    pub(crate) fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
     }
 }
 

@@ -20,7 +20,6 @@
 //!    connections to commit their writes.
 
 pub(crate) mod handler;
-pub(crate) mod header_errors;
 pub(crate) mod io_timeout;
 
 use std::convert::Infallible;
@@ -29,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use http::{HeaderValue, Request, Response, StatusCode, Version, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -46,12 +45,12 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tower::Service as _;
 
 use crate::authn::Peer;
+use crate::error::ApiError;
 use crate::monitoring::audit::ClientAddress;
 use crate::pki::tls::PEER_PROTOCOL;
 use crate::pki::{PEER_USER, Pki};
 use crate::server::handler::ApiService;
-use crate::server::header_errors::{OversizedHeaderResponseRewriter, check_header_bytes};
-use crate::server::io_timeout::{IoTimeout, Tunnel, TunnelFlag};
+use crate::server::io_timeout::{IoTimeout, Tunnel};
 
 /// The maximum time that a new connection may take for its TLS handshake with the API server.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -288,10 +287,6 @@ async fn serve_connection(
     let (_, tls_session) = stream.get_ref().get_ref();
     let peer = Arc::new(Peer::new(pki.verifier(), tls_session.peer_certificates()));
 
-    // Add a `Status` body to the errors that the HTTP library sends by itself.
-    let pass_through = TunnelFlag::default();
-    let stream = OversizedHeaderResponseRewriter::new(stream, pass_through.clone());
-
     // Let the HTTP library read requests, and pass each request to the API service.
     let state = Arc::clone(&service.0);
     let quorum_lost = crate::masters::wait_for_quorum_loss(state.registry.store.leadership());
@@ -302,7 +297,6 @@ async fn serve_connection(
         peer,
         client,
         tunnel,
-        pass_through,
         request_arrived: Arc::clone(&request_arrived),
         certificate_rejected: certificate_rejected.clone(),
     };
@@ -363,9 +357,6 @@ struct ConnectionHandler {
     client: SocketAddr,
     /// A tunnel has no write timeout, and ends when its client loses access.
     tunnel: Tunnel,
-    /// The server normally adds a `Status` body to the HTTP library's empty 414 and 431 responses.
-    /// Setting this flag turns that off for the connection.
-    pass_through: TunnelFlag,
     /// The handler notifies the connection's task here whenever a request arrives.
     request_arrived: Arc<Notify>,
     /// Cancelling this token closes the connection because of a bad client certificate.
@@ -400,10 +391,9 @@ impl ConnectionHandler {
                 None
             };
 
-        let pending_response = check_header_bytes(request.headers(), MAX_HTTP1_HEADER_BYTES)
-            .map(|()| self.service.clone().call(request));
+        let pending_response =
+            check_header_bytes(request.headers()).map(|()| self.service.clone().call(request));
         let tunnel = self.tunnel.clone();
-        let pass_through = self.pass_through.clone();
         async move {
             let mut response = match pending_response {
                 Ok(response) => response.await?,
@@ -414,20 +404,9 @@ impl ConnectionHandler {
             if status == StatusCode::SWITCHING_PROTOCOLS {
                 // The connection now carries another protocol, for example for `kubectl exec`.
                 tunnel.begin(response.extensions_mut().remove());
-                pass_through.mark_as_tunnel();
             } else if is_last_request {
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(header::CONNECTION, close);
-            }
-
-            // The server adds a `Status` body to the empty 414 and 431 responses that the HTTP
-            // library generates. A proxied pod can send the same codes, but its response must reach
-            // the client unchanged. So turn the rewriting off.
-            if matches!(
-                status,
-                StatusCode::URI_TOO_LONG | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE
-            ) {
-                pass_through.mark_as_tunnel();
             }
 
             if status == StatusCode::UNAUTHORIZED
@@ -438,6 +417,24 @@ impl ConnectionHandler {
             Ok::<_, Infallible>(response)
         }
     }
+}
+
+/// Refuses headers whose names and values have more than [`MAX_HTTP1_HEADER_BYTES`] in total.
+///
+/// The HTTP library responds with a 431 itself if the headers exceed its buffer. But one read can
+/// put more into that buffer than the limit. So without this check, the result would depend on how
+/// the network divides the request.
+fn check_header_bytes(headers: &HeaderMap) -> Result<(), ApiError> {
+    let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
+    if sizes.sum::<usize>() <= MAX_HTTP1_HEADER_BYTES {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+        "RequestHeaderFieldsTooLarge",
+        "the headers of the request are too many or too long: the limit is 100 headers with a \
+         total size of 1 MiB",
+    ))
 }
 
 /// Checks that a Raft connection comes from another master, and passes the connection to the store.

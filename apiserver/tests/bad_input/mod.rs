@@ -1,5 +1,5 @@
 //! Tests malformed and oversized input, which authenticated clients send over TLS. The server must
-//! respond to every request with a `Status` within a time limit, and must stay available.
+//! respond to every request with an error within a time limit, and must stay available.
 
 mod audit;
 mod documents;

@@ -185,11 +185,11 @@ async fn long_urls_and_headers() {
     let long_uri =
         |bytes: usize| format!("{MAPS}?labelSelector=a%3D{}&x={}", "b", "x".repeat(bytes));
     assert_eq!(get_with_headers(&long_uri(65_000), "").await.0, 200);
-    let answer = get_with_headers(&long_uri(66_000), "").await;
-    assert_refused("a URL", &answer, 414);
-    assert_eq!(answer.1["reason"], "RequestURITooLong");
+    // The HTTP library refuses these requests itself, so the responses have no `Status`.
+    assert_eq!(get_with_headers(&long_uri(66_000), "").await.0, 414);
+    assert_eq!(get_with_headers(MAPS, &"X-Many: x\r\n".repeat(101)).await.0, 431);
     let header = |bytes: usize| format!("X-Long: {}\r\n", "x".repeat(bytes));
     assert_eq!(get_with_headers(MAPS, &header(900_000)).await.0, 200);
-    assert_refused("headers", &get_with_headers(MAPS, &header(1_100_000)).await, 431);
+    assert_eq!(get_with_headers(MAPS, &header(1_100_000)).await.0, 431);
     assert_still_serving(&server).await;
 }
