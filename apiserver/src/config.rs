@@ -70,7 +70,6 @@ pub struct Config {
 
 /// Limits on the storage and the number of watches that users can consume on a master.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct Limits {
     /// The quota for the total size of the store's current keys and values. The default is `None`,
     /// which means 2 GiB, or more if the store is already large.

@@ -8,7 +8,7 @@
 //! One tower service handles all requests, both from TLS connections and from the in-process
 //! client. The service takes these steps for each request:
 //!
-//! 1. It reads the verb and the resource into a [`request_info::RequestInfo`].
+//! 1. It reads the verb and the resource into a [`info::RequestInfo`].
 //! 2. It authenticates the sender, which results in a [`user::UserInfo`].
 //! 3. It authorizes the request.
 //! 4. It passes the request to the registry, which reads or writes the object.
@@ -47,7 +47,6 @@ pub mod pki;
 pub mod stream;
 
 mod additions;
-mod compat;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 
@@ -60,7 +59,7 @@ pub use config::Config;
 pub use discovery::KUBERNETES_VERSION;
 pub use masters::{cluster_id, cluster_settings};
 pub use monitoring::audit;
-pub use request::{info as request_info, negotiate, user};
+pub use request::{info, negotiate, user};
 pub use start::{
     ApiServer, StartError, open_pki, open_pki_with, serve, serve_alone, serve_with, start,
 };

@@ -12,7 +12,7 @@ use axum::body::Body;
 use http::{HeaderValue, Response, header};
 use skiff_store::Store;
 
-pub use super::restored::{hold_volume, is_just_restored, reset_volumes};
+pub use super::restored::{is_just_restored, reset_volumes};
 use crate::error::ApiError;
 
 /// The URL path of the backup. It must not change, because other versions of `skiff backup` use it.

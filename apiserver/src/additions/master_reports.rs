@@ -32,7 +32,6 @@ const SLOW_SYNC_MAX_AGE: Duration = Duration::from_secs(300);
 /// One master's report about its disk and its scheduled backups.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Report {
     /// The master's name, or its address if the cluster uses etcd.
     pub name: String,
@@ -55,7 +54,6 @@ pub struct Report {
 /// A slow write to a master's disk.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct SlowSync {
     /// The duration of the write, in seconds.
     pub seconds: f32,
@@ -66,7 +64,6 @@ pub struct SlowSync {
 /// State of a master's scheduled backups.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Backups {
     /// The path of the latest complete backup.
     pub file: Option<String>,

@@ -18,7 +18,7 @@ use skiff_api::{gateway, mesh};
 use crate::authz::Authorizer;
 use crate::error::{ApiError, internal};
 use crate::pki::{self, Pki};
-use crate::registry::read_body;
+use crate::registry;
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 use crate::stored::Objects;
@@ -65,7 +65,8 @@ pub(crate) async fn issue_certificate(
     info: &RequestInfo,
     body: Body,
 ) -> Result<Value, ApiError> {
-    let request_body: Value = serde_json::from_slice(&read_body(body).await?).unwrap_or_default();
+    let body = registry::body::read(body).await?;
+    let request_body: Value = serde_json::from_slice(&body).unwrap_or_default();
     let request = CertificateSigningRequestParams::from_pem(text(&request_body["request"]))
         .map_err(|error| {
             ApiError::bad_request(format!(

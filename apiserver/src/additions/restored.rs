@@ -30,27 +30,11 @@ pub fn is_just_restored(store: &Store) -> bool {
     newest.is_some_and(|newest| is_leap(snapshot.revision().0.abs_diff(newest), Duration::MAX))
 }
 
-/// Marks a volume of a restored store as waiting for its data. It is not an error if the volume
-/// does not exist.
-///
-/// This function writes directly to the store, because nodes start pods as soon as the API is
-/// served.
-pub async fn hold_volume(store: &Store, name: &str) -> Result<(), ApiError> {
-    let plan = |volume: Value| {
-        if volume["metadata"]["name"] == name {
-            plan_cancelling_volume_data_transfer(volume, true)
-        } else {
-            None
-        }
-    };
-    let snapshot = store.snapshot_latest().await?;
-    commit_in_batches(store, plan_object_writes(&snapshot, "", VOLUMES, &plan)?).await
-}
-
 /// Prepares all PersistentVolumes in a store that was restored from a backup.
 ///
 /// `held` names the volumes whose files still have to be restored. They are marked as waiting for
-/// their data, as [`hold_volume`] does.
+/// their data. This function writes directly to the store, because nodes start pods as soon as the
+/// API is served.
 ///
 /// While the backup was made, a command may have been moving, importing or restoring the files of
 /// another volume. Such an operation is cancelled, because the command no longer runs.

@@ -8,8 +8,6 @@ use serde_json::Value;
 use crate::request::user::{BOOTSTRAPPERS, UserInfo};
 use crate::stored::Objects;
 
-pub use crate::compat::bootstrap_token::*;
-
 /// The `type` of a Secret that contains a bootstrap token.
 pub const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 /// The namespace of the Secrets that contain bootstrap tokens.

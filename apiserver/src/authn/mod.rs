@@ -36,8 +36,6 @@ use crate::stored::Objects;
 use service_account::VerifiedTokens;
 pub(crate) use service_account::service_account_user;
 
-pub use crate::compat::authn::*;
-
 /// The identity that a client has shown with its TLS certificate. It is determined once for each
 /// connection.
 #[derive(Debug, Clone, Default)]

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::{fs, io};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
-use serde::de::Error as _;
 use serde_json::{Value, json};
 use skiff_api::kubeconfig::{CLUSTERS, List, USERS};
 
@@ -34,7 +33,7 @@ pub struct Kubeconfig {
 pub enum KubeconfigError {
     /// The file is not YAML.
     #[error(transparent)]
-    Yaml(#[from] serde_yaml::Error),
+    Yaml(#[from] skiff_text::yaml::Error),
     /// A field is missing.
     #[error("the kubeconfig has no {0}")]
     Missing(&'static str),
@@ -45,8 +44,7 @@ impl std::str::FromStr for Kubeconfig {
 
     fn from_str(text: &str) -> Result<Self, KubeconfigError> {
         let explain = |error| skiff_text::yaml::mistakes::in_text(text).unwrap_or(error);
-        let file =
-            skiff_text::yaml::read(text).map_err(explain).map_err(serde_yaml::Error::custom)?;
+        let file = skiff_text::yaml::read(text).map_err(explain)?;
         let missing = KubeconfigError::Missing;
         let current_or_first =
             |list: List| list.current(&file).unwrap_or(&file[list.name][0][list.kind]);
@@ -131,7 +129,7 @@ pub fn render(
         "current-context": context,
         "preferences": {},
     });
-    Ok(skiff_text::yaml::write_config(&config).map_err(serde_yaml::Error::custom)?)
+    Ok(skiff_text::yaml::write_config(&config)?)
 }
 
 #[cfg(test)]

@@ -36,7 +36,6 @@ pub struct Entries<'a> {
 
 /// The credentials that are written into a kubeconfig. The variant also decides how the entries are
 /// named, and whether the current context changes.
-#[non_exhaustive]
 pub enum Login<'a> {
     /// An automatic renewal of the administrator's certificate in `admin.kubeconfig`. The user did
     /// not request this write, so the user's contexts and the file's permissions are kept.

@@ -104,7 +104,7 @@ pub enum PkiError {
     Tls(#[from] rustls::Error),
     /// The kubeconfig cannot be written as YAML.
     #[error("kubeconfig: {0}")]
-    Kubeconfig(#[from] serde_yaml::Error),
+    Kubeconfig(#[from] skiff_text::yaml::Error),
 }
 
 /// The directory for the keys, and the names and addresses for the API server's certificate.

@@ -26,11 +26,6 @@ use super::{CertificateAuthority, Issued, PkiError};
 #[derive(Debug)]
 pub struct CurrentCertificate(RwLock<Arc<CertifiedKey>>);
 
-// Released versions of this type are unwind safe, but the lock from `parking_lot` is not. So
-// implement the traits explicitly, to keep the public API compatible.
-impl std::panic::UnwindSafe for CurrentCertificate {}
-impl std::panic::RefUnwindSafe for CurrentCertificate {}
-
 impl CurrentCertificate {
     /// Creates a replaceable certificate whose initial value is `issued`.
     pub fn new(issued: &Issued) -> Result<Self, PkiError> {

@@ -9,7 +9,7 @@
 //! serves the call. Every write has the same steps: decode, default, mutate, validate, commit with
 //! conditions, and retry after a conflict. Reads return the bytes that are saved in the store.
 
-mod body;
+pub(crate) mod body;
 mod components;
 mod continue_token;
 mod convert;
@@ -54,9 +54,6 @@ use crate::request::user::UserInfo;
 use crate::stored::object;
 use crate::stream::Streams;
 
-pub(crate) use body::{
-    read as read_body, read_reserving_memory as read_body_within, try_parse_any_format as peek_body,
-};
 pub(crate) use convert::ApiVersionConverter;
 
 /// Gives the fuzz tests in `crate::fuzzing` access to the registry's private parsers.

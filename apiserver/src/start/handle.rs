@@ -11,7 +11,6 @@ use super::ApiServer;
 use crate::additions::scheduled_backups::{self, Master, Nodes, Settings};
 use crate::additions::scheduling::Explain;
 use crate::additions::slow_motion::{ComponentPauser, CurrentPass};
-use crate::bootstrap;
 use crate::masters::cluster_settings;
 use crate::pki::Pki;
 use crate::request::user::UserInfo;
@@ -87,25 +86,6 @@ impl ApiServer {
     pub fn is_only_machine(&self) -> bool {
         let objects = &self.service.0.registry.admission.objects;
         self.masters.voter_addresses().len() == 1 && objects.list_shared("", "nodes", "").len() <= 1
-    }
-
-    /// Updates the endpoints of the Service `default/kubernetes` after the set of masters has
-    /// changed.
-    pub async fn ensure_masters(&self) -> Result<(), kube::Error> {
-        let client = self.unreviewed_client(UserInfo::loopback());
-        let endpoints = self.masters.as_endpoints(&self.masters.healthy_addresses().await);
-        bootstrap::ensure_kubernetes_service(&client, &self.service.0.config, &endpoints).await
-    }
-
-    /// Returns the addresses of all masters' API servers. The list is never empty, and has the same
-    /// order on every master.
-    pub fn masters(&self) -> Vec<SocketAddr> {
-        self.masters.voter_addresses()
-    }
-
-    /// Waits until [`ApiServer::masters`] may have changed since this call.
-    pub fn masters_changed(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.masters.wait_for_change()
     }
 
     /// Publishes the cluster settings that nodes read, and keeps the list of masters in them up to

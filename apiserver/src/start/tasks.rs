@@ -101,7 +101,7 @@ impl ApiServer {
     /// Starts the controllers that are part of the API server.
     pub(super) fn start_leader_tasks(&self) {
         self.spawn_while_leading(ApiService::client, |state, client| async move {
-            aggregation::keep_conditions(&state.aggregation, client).await;
+            aggregation::maintain_available_conditions(&state.aggregation, client).await;
         });
         if let Some(endpoint) = self.service.0.config.otlp_endpoint.clone() {
             self.spawn_while_leading(ApiService::client, move |state, _| {
@@ -115,7 +115,7 @@ impl ApiServer {
             role_aggregation::run(Arc::clone(state.authorizer.policy_cache()), client)
         });
         self.spawn_while_leading(ApiService::client, |state, client| {
-            crds::control(Arc::clone(&state.registry.kinds), client)
+            crds::run_crd_controller(Arc::clone(&state.registry.kinds), client)
         });
         if self.service.0.mode == ServerMode::Cluster {
             let pki = Arc::clone(&self.pki);

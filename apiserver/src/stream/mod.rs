@@ -27,7 +27,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::Value;
 use skiff_util::panics::{Work, guard};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use crate::error::{ApiError, internal};
 use crate::request::info::RequestInfo;
@@ -50,7 +50,6 @@ pub struct Streams {
     tls: Arc<rustls::ClientConfig>,
     pool: AgentPool,
     log_queues: LogQueues,
-    tunnels: TaskTracker,
     closing: CancellationToken,
 }
 
@@ -64,14 +63,7 @@ impl Streams {
         closing: CancellationToken,
     ) -> Self {
         let pool = AgentPool::new(objects.clone(), Arc::clone(&tls));
-        let log_queues = LogQueues::default();
-        Self { objects, tls, pool, log_queues, tunnels: TaskTracker::new(), closing }
-    }
-
-    /// Waits until all tunnels have closed. Call this after cancelling the `closing` token.
-    pub async fn drained(&self) {
-        self.tunnels.close();
-        self.tunnels.wait().await;
+        Self { objects, tls, pool, log_queues: LogQueues::default(), closing }
     }
 
     /// Serves `pods/{log,exec,attach,portforward}` and `{pods,services,nodes}/proxy`. `object` is
@@ -295,7 +287,7 @@ impl Streams {
         let server = hyper::upgrade::on(&mut *response);
         let closing = self.closing.clone();
         let name = || "a tunnel to an agent".to_owned();
-        self.tunnels.spawn(guard(Work::Connection, name, async move {
+        tokio::spawn(guard(Work::Connection, name, async move {
             tokio::select! {
                 () = closing.cancelled() => {}
                 () = agent_connection::run_tunnel(client, server, is_framed) => {}

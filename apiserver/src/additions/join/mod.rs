@@ -23,8 +23,6 @@ use skiff_client::Api;
 use crate::authn::bootstrap_token::{self, NAMESPACE, SECRET_TYPE};
 use crate::request::user::JOINING_MASTERS;
 
-pub use crate::compat::join::*;
-
 /// Default lifetime of a token.
 pub const DEFAULT_TTL: Duration = Duration::from_secs(24 * 3600);
 

@@ -68,7 +68,7 @@ impl KeyRotationParticipant {
         let mut pause = FIRST_PAUSE;
         loop {
             let revision = self.store.revision();
-            let is_rotating = self.store.snapshot().get(record::KEY).is_some();
+            let is_rotating = self.store.snapshot().get(record::RECORD_KEY).is_some();
             if is_rotating && let Err(error) = self.take_next_key_rotation_step().await {
                 tracing::warn!(
                     error = chain(&error),

@@ -35,7 +35,7 @@ use tokio::time::Instant;
 
 use crate::error::ApiError;
 use crate::request::response::json_response;
-pub use record::KEY as RECORD_KEY;
+pub use record::RECORD_KEY;
 use record::{ObservedKeyRotation, Rotation, Step};
 
 /// The URL path for rotating the encryption key and reading its status. RBAC treats it as a
@@ -58,7 +58,6 @@ const WAIT_FOR_UNCOUNTED_MASTERS: Duration = Duration::from_secs(1);
 /// State of the cluster's encryption key.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct KeyStatus {
     /// The fingerprint of the key that encrypts Secrets. This is not the key itself.
     pub key: String,

@@ -11,7 +11,7 @@ use skiff_store::{Compare, Draft, KeyRange, Revision, Store, StoreError, Txn, Wr
 
 /// The store key of the record that tracks a rotation of the encryption key. It cannot collide with
 /// the store key of an object, because no API group begins with `~`.
-pub const KEY: &str = "/~store/key-rotation";
+pub const RECORD_KEY: &str = "/~store/key-rotation";
 
 /// The record of a key rotation that is in progress.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -125,17 +125,18 @@ pub(super) struct ObservedKeyRotation<'a> {
 impl<'a> ObservedKeyRotation<'a> {
     pub(super) async fn read_latest(store: &'a Store) -> Result<Self, StoreError> {
         let snapshot = store.snapshot_latest().await?;
-        let entry = snapshot.get(KEY);
+        let entry = snapshot.get(RECORD_KEY);
         let rotation = entry.as_ref().map(|entry| serde_json::from_slice(&entry.value)).transpose();
         let members = store.members().into_iter();
         Ok(Self {
-            rotation: rotation.map_err(|error| StoreError::Invalid(format!("{KEY}: {error}")))?,
+            rotation: rotation
+                .map_err(|error| StoreError::Invalid(format!("{RECORD_KEY}: {error}")))?,
             members: members.map(|member| (member.id.to_string(), member.contact.name)).collect(),
             store,
             revision: snapshot.revision(),
             unchanged: match entry {
-                Some(entry) => Compare::Unchanged(KEY.into(), entry.modified),
-                None => Compare::Absent(KEY.into()),
+                Some(entry) => Compare::Unchanged(RECORD_KEY.into(), entry.modified),
+                None => Compare::Absent(RECORD_KEY.into()),
             },
         })
     }
@@ -149,9 +150,9 @@ impl<'a> ObservedKeyRotation<'a> {
         let write = match rotation {
             Some(rotation) => {
                 let bytes = serde_json::json!(rotation).to_string().into();
-                Write::Put(KEY.into(), Draft { bytes, revision_at: None, encrypted: false })
+                Write::Put(RECORD_KEY.into(), Draft { bytes, revision_at: None, encrypted: false })
             }
-            None => Write::Delete(KEY.into()),
+            None => Write::Delete(RECORD_KEY.into()),
         };
         match self.store.commit(Txn::default().when(self.unchanged.clone()).write(write)).await {
             Ok(_) => Ok(true),
@@ -173,7 +174,7 @@ pub(super) async fn wait_for_key_rotation_change(
     store: &Store,
     revision: Revision,
 ) -> Result<(), StoreError> {
-    match async { store.watch(KeyRange::one(KEY), revision)?.next().await }.await {
+    match async { store.watch(KeyRange::one(RECORD_KEY), revision)?.next().await }.await {
         Ok(_) | Err(StoreError::Compacted { .. }) => Ok(()),
         Err(error) => Err(error),
     }

@@ -38,7 +38,6 @@ const MAX_KEY_FILE_BYTES: u64 = 16 << 10;
 
 /// An error with a recovery key or with the keys in a backup.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RecoveryError {
     /// A key file cannot be read.
     #[error("cannot read the recovery key {}", .0.display())]

@@ -12,7 +12,7 @@ const NAME: &str = "extension-apiserver-authentication";
 
 /// Returns the objects to create for aggregated API servers. Each object comes with the URL path of
 /// its collection.
-pub(crate) fn objects_to_install(pki: &Pki) -> Vec<(&'static str, Value)> {
+pub(crate) fn authentication_objects(pki: &Pki) -> Vec<(&'static str, Value)> {
     let list = |items: &[&str]| json!(items).to_string();
     let trust = json!({
         "metadata": {"name": NAME},

@@ -34,8 +34,8 @@ use crate::extensions::service_client::{
 use crate::stored::Objects;
 use crate::stored::parsed::ParsedObjects;
 
-pub(crate) use authentication::objects_to_install as authentication_objects;
-pub(crate) use availability::maintain_available_conditions as keep_conditions;
+pub(crate) use authentication::authentication_objects;
+pub(crate) use availability::maintain_available_conditions;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use documents::fuzzing;
 

@@ -30,7 +30,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const DELETE_BATCH_SIZE: usize = 500;
 
 /// Reconciles all CRDs until the store closes.
-pub(crate) async fn run(kinds: Arc<KindRegistry>, client: Client) {
+pub(crate) async fn run_crd_controller(kinds: Arc<KindRegistry>, client: Client) {
     let mut changes = kinds.subscribe_to_changes();
     // The UIDs of the CRDs whose clean-up has been started. This set ensures that each CRD is
     // cleaned up only once.

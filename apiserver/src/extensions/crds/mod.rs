@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use crate::extensions::resource_metrics;
 use crate::stored::object_keys;
 
-pub(crate) use controller::run as control;
+pub(crate) use controller::run_crd_controller;
 
 /// The API group of CustomResourceDefinitions.
 pub(crate) const GROUP: &str = "apiextensions.k8s.io";

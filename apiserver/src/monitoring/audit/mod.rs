@@ -197,8 +197,8 @@ impl AuditContext {
         if self.level < Level::Request || self.long_running {
             return Ok(body);
         }
-        let bytes = crate::registry::read_body(body).await?;
-        self.event.request = crate::registry::peek_body(headers, &bytes);
+        let bytes = crate::registry::body::read(body).await?;
+        self.event.request = crate::registry::body::try_parse_any_format(headers, &bytes);
         Ok(Body::from(bytes))
     }
 

@@ -24,7 +24,7 @@ use super::ServerState;
 use crate::error::ApiError;
 use crate::limits::in_flight::Permit;
 use crate::monitoring::audit::AuditContext;
-use crate::registry::read_body_within;
+use crate::registry::body::read_reserving_memory;
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 
@@ -75,7 +75,7 @@ impl ServerState {
                 body_size += chunk_size;
                 self.reserve_capacity(permits.body_bytes.as_mut(), chunk_size)
             };
-            let bytes = read_body_within(body, reserve_chunk).await?;
+            let bytes = read_reserving_memory(body, reserve_chunk).await?;
             body = Body::from(bytes);
         }
         if let Some(audit) = audit {

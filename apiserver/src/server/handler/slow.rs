@@ -27,7 +27,7 @@ use crate::error::ApiError;
 use crate::limits::watches;
 use crate::monitoring::audit::AuditContext;
 use crate::pki::PEER_USER;
-use crate::registry::read_body;
+use crate::registry;
 use crate::request::info::{RequestInfo, param};
 use crate::request::response::json_response;
 use crate::request::user::UserInfo;
@@ -67,7 +67,7 @@ impl ServerState {
                 .await?;
 
             if info.is_resource_request {
-                let body = read_body(body).await?;
+                let body = registry::body::read(body).await?;
                 self.serve_write_of_paused_component(info, user, parts, &body, recorder).await
             } else {
                 self.serve_component_pause_api(info, user, parts, body).await
@@ -124,7 +124,7 @@ impl ServerState {
 
             // Pause or resume the components that the body lists.
             (Some(slow_motion), "post", "pause" | "resume") => {
-                let body = read_body(body).await?;
+                let body = registry::body::read(body).await?;
                 let components: Vec<&str> =
                     serde_json::from_slice(&body).map_err(to_bad_request)?;
                 let service = ApiService(Arc::clone(self));
@@ -141,7 +141,7 @@ impl ServerState {
                 if user.name == PEER_USER {
                     slow_motion.require_leadership()?;
                 }
-                let body = read_body(body).await?;
+                let body = registry::body::read(body).await?;
                 let input: Value = serde_json::from_slice(&body).map_err(to_bad_request)?;
                 slow_motion.handle_slow_motion_request(user, operation, input).await?
             }
