@@ -66,6 +66,10 @@ pub struct Config {
     pub bundled: fn() -> Vec<Vec<String>>,
     /// The base URL of an OpenTelemetry collector that receives traces. The default is `None`.
     pub otlp_endpoint: Option<http::Uri>,
+    /// Limits on the size of the store and on the number of watches.
+    pub limits: Limits,
+    /// Whether the server is part of a cluster, which is the default, or runs alone.
+    pub mode: ServerMode,
 }
 
 /// Limits on the storage and the number of watches that users can consume on a master.
@@ -90,7 +94,7 @@ impl Default for Limits {
 
 /// Whether an API server is part of a cluster, or runs alone for tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ServerMode {
+pub enum ServerMode {
     /// The normal mode: the API server is part of a real cluster, and does not run alone for tests.
     Cluster,
     /// The API server runs alone for a test suite, as kube-apiserver does in envtest. Pods need no
@@ -140,6 +144,8 @@ impl Config {
             audit_log_path: None,
             bundled: Vec::new,
             otlp_endpoint: None,
+            limits: Limits::default(),
+            mode: ServerMode::Cluster,
         }
     }
 

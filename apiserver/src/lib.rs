@@ -60,8 +60,6 @@ pub use discovery::KUBERNETES_VERSION;
 pub use masters::{cluster_id, cluster_settings};
 pub use monitoring::audit;
 pub use request::{info, negotiate, user};
-pub use start::{
-    ApiServer, StartError, open_pki, open_pki_with, serve, serve_alone, serve_with, start,
-};
+pub use start::{ApiServer, StartError, open_pki, serve, start};
 pub use stored::object::write_of;
 pub use stored::object_keys;

@@ -17,16 +17,15 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/le
 /// Restarts the API server on the same store. `change` modifies the default limits.
 async fn restart_with_limits(mut api: Server, change: impl FnOnce(&mut Limits)) -> Server {
     let dir = api.server.kubeconfig().parent().unwrap();
-    let config = skiff_apiserver::Config::new(
+    let mut config = skiff_apiserver::Config::new(
         dir,
         (Ipv4Addr::LOCALHOST, 0).into(),
         common::ADVERTISED.into(),
     );
     let pki = api.server.pki().clone();
-    let mut limits = Limits::default();
-    change(&mut limits);
+    change(&mut config.limits);
     api.server.shutdown().await;
-    api.server = skiff_apiserver::serve_with(config, limits, pki, api.store.clone()).await.unwrap();
+    api.server = skiff_apiserver::serve(config, pki, api.store.clone()).await.unwrap();
     api.server.bootstrap().await.unwrap();
     api
 }

@@ -510,7 +510,7 @@ mod tests {
             );
         }
         assert_eq!(describe_raft_group(&store).members.len(), 1);
-        drop(crate::open_pki(&config).unwrap());
+        drop(crate::open_pki(&config, &[]).unwrap());
         pki::encryption_key(dir.path()).unwrap();
         assert_eq!(
             status_code_of_request(&store, &config, Method::POST, JOIN_PATH, join).await,
@@ -566,7 +566,7 @@ mod tests {
         let from = tempfile::tempdir().unwrap();
         let to = tempfile::tempdir().unwrap();
         let config = Config::new(from.path(), ([127, 0, 0, 1], 0).into(), [127, 0, 0, 1].into());
-        drop(crate::open_pki(&config).unwrap());
+        drop(crate::open_pki(&config, &[]).unwrap());
         let key = pki::encryption_key(from.path()).unwrap();
         let mut keys = read_shared_keys(from.path()).unwrap();
         keys.push(("../elsewhere".into(), "no".into()));
@@ -574,8 +574,8 @@ mod tests {
         assert_eq!(pki::encryption_key(to.path()).unwrap(), key);
         assert!(!to.path().join("elsewhere").exists());
         let joined = Config { data_dir: to.path().to_owned(), ..config.clone() };
-        let original_pki = crate::open_pki(&config).unwrap();
-        let joined_pki = crate::open_pki(&joined).unwrap();
+        let original_pki = crate::open_pki(&config, &[]).unwrap();
+        let joined_pki = crate::open_pki(&joined, &[]).unwrap();
         assert_eq!(original_pki.ca_pem(), joined_pki.ca_pem());
     }
 }

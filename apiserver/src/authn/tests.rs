@@ -19,14 +19,14 @@ struct Fixture {
 impl Fixture {
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let pki = Pki::open(PkiConfig {
+        let config = PkiConfig {
             data_dir: dir.path().to_owned(),
             advertise: "192.0.2.10".parse().unwrap(),
             service_ip: "10.96.0.1".parse().unwrap(),
             cluster_domain: "cluster.local".to_owned(),
             names: Vec::new(),
-        })
-        .unwrap();
+        };
+        let pki = Pki::open(config, &[]).unwrap();
         let store = Store::memory().await.unwrap();
         let objects = Objects::new(store.clone());
         let authenticator = Authenticator::new(objects, Arc::new(pki), "cluster.local");

@@ -66,12 +66,11 @@ pub(crate) async fn ensure_initial_objects(
     config: &Config,
     pki: &Pki,
     masters: &[SocketAddr],
-    mode: ServerMode,
 ) -> Result<(), kube::Error> {
     let authentication = aggregation::authentication_objects(pki)
         .into_iter()
         .map(|(collection, object)| DesiredObject::new(collection, object));
-    let dns = (mode == ServerMode::Cluster).then(|| desired_dns_service(config));
+    let dns = (config.mode == ServerMode::Cluster).then(|| desired_dns_service(config));
     let objects = plan_initial_kubernetes_objects(config, masters)
         .into_iter()
         .chain(dns)

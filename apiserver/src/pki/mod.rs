@@ -141,17 +141,9 @@ pub struct Pki {
 
 impl Pki {
     /// Loads the keys and certificates from the data directory. Creates the missing ones, and
-    /// renews certificates that expire soon.
-    pub fn open(config: PkiConfig) -> Result<Self, PkiError> {
-        Self::open_with_addresses(config, Vec::new())
-    }
-
-    /// Works like [`Self::open`], but also includes the machine's `addresses` in the server
-    /// certificate.
-    pub(crate) fn open_with_addresses(
-        config: PkiConfig,
-        addresses: Vec<IpAddr>,
-    ) -> Result<Self, PkiError> {
+    /// renews certificates that expire soon. The server's certificate includes
+    /// `machine_addresses`, until [`Self::set_addresses`] replaces them.
+    pub fn open(config: PkiConfig, machine_addresses: &[IpAddr]) -> Result<Self, PkiError> {
         let now = skiff_util::clock::now();
         let dir = dir(&config.data_dir);
         files::ensure_dir(&dir)?;
@@ -160,7 +152,7 @@ impl Pki {
         let serving = ensure_serving_certificate(
             &ca,
             &dir,
-            &serving_certificate_spec(&config, &addresses),
+            &serving_certificate_spec(&config, machine_addresses),
             now,
         )?;
         let agent_client = ensure_leaf_certificate(
@@ -178,7 +170,7 @@ impl Pki {
         Ok(Self {
             revocations: watch::Sender::new(revocations),
             config,
-            addresses: Mutex::new(addresses),
+            addresses: Mutex::new(machine_addresses.to_vec()),
             ca,
             service_account,
             serving: Arc::new(CurrentCertificate::new(&serving)?),
@@ -589,15 +581,15 @@ mod tests {
     fn certificates_are_renewed_only_for_a_new_address() {
         let dir = tempfile::tempdir().unwrap();
         let read = |name: &str| std::fs::read_to_string(dir.path().join("pki").join(name)).unwrap();
-        drop(Pki::open(test_pki_config(dir.path())).unwrap());
+        drop(Pki::open(test_pki_config(dir.path()), &[]).unwrap());
         let serving = read("apiserver.crt");
         let agent = read("apiserver-agent.crt");
-        drop(Pki::open(test_pki_config(dir.path())).unwrap());
+        drop(Pki::open(test_pki_config(dir.path()), &[]).unwrap());
         assert_eq!(read("apiserver.crt"), serving);
 
         let moved =
             PkiConfig { advertise: "192.0.2.11".parse().unwrap(), ..test_pki_config(dir.path()) };
-        drop(Pki::open(moved).unwrap());
+        drop(Pki::open(moved, &[]).unwrap());
         assert_ne!(read("apiserver.crt"), serving);
         assert_eq!(read("apiserver-agent.crt"), agent);
     }
@@ -607,23 +599,23 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let read = || std::fs::read_to_string(dir.path().join("pki/apiserver.crt")).unwrap();
         let late = vec!["198.51.100.1".parse().unwrap(), "2001:db8::1".parse().unwrap()];
-        let pki = Pki::open(test_pki_config(dir.path())).unwrap();
+        let pki = Pki::open(test_pki_config(dir.path()), &[]).unwrap();
         let first = read();
         pki.set_addresses(late.clone()).unwrap();
         let second = read();
         assert_ne!(second, first);
-        drop(Pki::open_with_addresses(test_pki_config(dir.path()), late).unwrap());
+        drop(Pki::open(test_pki_config(dir.path()), &late).unwrap());
         assert_eq!(read(), second, "a restart keeps it");
     }
 
     #[test]
     fn mismatched_key_pairs_are_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Pki::open(test_pki_config(dir.path())).unwrap());
+        drop(Pki::open(test_pki_config(dir.path()), &[]).unwrap());
         let key = dir.path().join("pki/apiserver.key");
         std::fs::copy(dir.path().join("pki/admin.key"), &key).unwrap_or_default();
         std::fs::write(&key, CertificateAuthority::generate(Timestamp::now()).unwrap().key_pem)
             .unwrap();
-        Pki::open(test_pki_config(dir.path())).unwrap();
+        Pki::open(test_pki_config(dir.path()), &[]).unwrap();
     }
 }

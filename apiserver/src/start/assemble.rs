@@ -17,7 +17,7 @@ use crate::allocate::ClusterIpAndNodePortAllocator;
 use crate::authn::Authenticator;
 use crate::authz::Authorizer;
 use crate::authz::policy_cache::PolicyCache;
-use crate::config::{Config, Limits, ServerMode};
+use crate::config::Config;
 use crate::discovery::Discovery;
 use crate::discovery::openapi::OpenApiDocuments;
 use crate::extensions::aggregation::Aggregation;
@@ -41,9 +41,7 @@ use crate::stream::Streams;
 
 /// Builds the registry, together with its admission chain, authenticator and authorizer.
 pub(super) fn build_registry(
-    mode: ServerMode,
     config: &Config,
-    limits: Limits,
     pki: &Arc<Pki>,
     agent_tls: Arc<rustls::ClientConfig>,
     store: skiff_store::Store,
@@ -59,14 +57,14 @@ pub(super) fn build_registry(
     let services = Arc::new(services);
     Arc::new(ObjectRegistry {
         kinds: Arc::new(KindRegistry::new(store.clone())),
-        store_quota: StoreQuota::new(store.clone(), limits),
-        watch_limit: WatchLimit::new(limits.watches_per_user),
+        store_quota: StoreQuota::new(store.clone(), config.limits),
+        watch_limit: WatchLimit::new(config.limits.watches_per_user),
         store,
         authenticator: Arc::new(authenticator),
         authorizer: Arc::new(Authorizer::new(Arc::clone(&roles))),
         streams: Streams::new(objects.clone(), agent_tls, closing.clone()),
         admission: Chain::new(objects, roles, Arc::clone(&services))
-            .with_optional_plugins(config, mode),
+            .with_optional_plugins(config, config.mode),
         service_client: services,
         allocator: ClusterIpAndNodePortAllocator::new(
             config.service_cidr,
@@ -83,7 +81,6 @@ pub(super) fn build_registry(
 /// Builds the HTTP service that wraps the registry. The service also handles the paths that are not
 /// resources, such as discovery and health checks.
 pub(super) fn build_service(
-    mode: ServerMode,
     config: Config,
     registry: Arc<ObjectRegistry>,
     pki: &Arc<Pki>,
@@ -108,7 +105,6 @@ pub(super) fn build_service(
         slow_motion: OnceLock::new(),
     };
     Ok(ApiService(Arc::new(ServerState {
-        mode,
         authenticator: Arc::clone(&registry.authenticator),
         authorizer: Arc::clone(&registry.authorizer),
         discovery: Discovery::new(advertise.to_string(), Arc::clone(kinds)),

@@ -45,7 +45,7 @@ impl ApiServer {
             }
         }
         self.service.0.catch_up_with_other_masters().await;
-        if self.service.0.mode == ServerMode::Cluster {
+        if self.service.0.config.mode == ServerMode::Cluster {
             self.install_add_on_objects().await;
         }
         // Wait until the aggregated ClusterRoles have their rules. Before that, requests from users
@@ -176,7 +176,7 @@ async fn ensure_essential_objects(
     masters: Masters,
 ) -> Result<(), kube::Error> {
     let client = service.client_bypassing_webhooks(UserInfo::loopback());
-    let ServerState { registry, config, mode, .. } = &*service.0;
+    let ServerState { registry, config, .. } = &*service.0;
     // This is the first access to the store, so it also reveals whether the store has a quorum.
     let prepare = async {
         kind_check::repair_stored_kinds(&registry.store).await?;
@@ -200,6 +200,6 @@ async fn ensure_essential_objects(
     let addresses = if all_masters == [masters.local_address] { all_masters } else { Vec::new() };
     let endpoints = masters.as_endpoints(&addresses);
     let objects =
-        bootstrap::ensure_initial_objects(&client, config, &masters.pki, &endpoints, *mode).await;
-    authz::bootstrap::ensure_default_roles_and_bindings(&client, *mode).await.and(objects)
+        bootstrap::ensure_initial_objects(&client, config, &masters.pki, &endpoints).await;
+    authz::bootstrap::ensure_default_roles_and_bindings(&client, config.mode).await.and(objects)
 }

@@ -24,20 +24,14 @@ impl ApiServer {
     }
 
     /// Makes the scheduled backups of this master. `name` is the master's name, and `store_dir` is
-    /// the directory of its store. This function never returns.
-    pub async fn back_up(&self, settings: Settings, name: &str, store_dir: PathBuf) {
-        self.back_up_with(settings, name, store_dir, None).await;
-    }
-
-    /// Makes the scheduled backups of this master, like [`Self::back_up`]. Through the additional
-    /// argument `nodes`, the backup task reads this machine's eviction thresholds and backs up
-    /// volumes.
-    pub async fn back_up_with(
+    /// the directory of its store. Through `nodes`, the backup task reads this machine's eviction
+    /// thresholds and backs up volumes. This function never returns.
+    pub async fn back_up(
         &self,
         settings: Settings,
         name: &str,
         store_dir: PathBuf,
-        nodes: Option<&dyn Nodes>,
+        nodes: &dyn Nodes,
     ) {
         let ServerState { registry, additions, config, .. } = &*self.service.0;
         let master = Master {

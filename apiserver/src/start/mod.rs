@@ -22,7 +22,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::config::{Config, ConfigError, Limits, ServerMode};
+use crate::config::{Config, ConfigError, ServerMode};
 use crate::masters::Masters;
 use crate::monitoring::audit::{AuditError, AuditLog};
 use crate::pki::{Pki, PkiConfig, PkiError};
@@ -75,13 +75,9 @@ pub struct ApiServer {
     cancel: CancellationToken,
 }
 
-/// Opens the keys and certificates of a server, and creates missing ones.
-pub fn open_pki(config: &Config) -> Result<Arc<Pki>, StartError> {
-    open_pki_with(config, Vec::new())
-}
-
-/// Like [`open_pki`], but also adds the machine's IP `addresses` to the server's certificate.
-pub fn open_pki_with(config: &Config, addresses: Vec<IpAddr>) -> Result<Arc<Pki>, StartError> {
+/// Opens the keys and certificates of a server, and creates missing ones. The server's certificate
+/// is valid for the names and addresses in `config`, and for `machine_addresses`.
+pub fn open_pki(config: &Config, machine_addresses: &[IpAddr]) -> Result<Arc<Pki>, StartError> {
     let pki_config = PkiConfig {
         data_dir: config.data_dir.clone(),
         advertise: config.advertise,
@@ -90,14 +86,14 @@ pub fn open_pki_with(config: &Config, addresses: Vec<IpAddr>) -> Result<Arc<Pki>
         names: config.names.clone(),
     };
     let pki_error = |source| StartError::Pki { dir: config.data_dir.clone(), source };
-    Pki::open_with_addresses(pki_config, addresses).map(Arc::new).map_err(pki_error)
+    Pki::open(pki_config, machine_addresses).map(Arc::new).map_err(pki_error)
 }
 
 /// Starts an API server on an open store. Returns when the server is handling requests and the
 /// cluster's initial objects exist.
 pub async fn start(config: Config, store: skiff_store::Store) -> Result<ApiServer, StartError> {
     config.validate()?;
-    let pki = open_pki(&config)?;
+    let pki = open_pki(&config, &[])?;
     let server = serve(config, pki, store).await?;
     match server.bootstrap().await {
         Ok(()) => Ok(server),
@@ -118,38 +114,6 @@ pub async fn serve(
     pki: Arc<Pki>,
     store: skiff_store::Store,
 ) -> Result<ApiServer, StartError> {
-    serve_with(config, Limits::default(), pki, store).await
-}
-
-/// Like [`serve`], but uses the given `limits` instead of the default limits.
-pub async fn serve_with(
-    config: Config,
-    limits: Limits,
-    pki: Arc<Pki>,
-    store: skiff_store::Store,
-) -> Result<ApiServer, StartError> {
-    start_cluster_or_standalone_server(ServerMode::Cluster, config, limits, pki, store).await
-}
-
-/// Like [`serve_with`], but for an API server that runs without a scheduler, controllers or nodes.
-/// In this mode, pods need no ServiceAccount, and the initial objects are those that kube-apiserver
-/// creates.
-pub async fn serve_alone(
-    config: Config,
-    limits: Limits,
-    pki: Arc<Pki>,
-    store: skiff_store::Store,
-) -> Result<ApiServer, StartError> {
-    start_cluster_or_standalone_server(ServerMode::Standalone, config, limits, pki, store).await
-}
-
-async fn start_cluster_or_standalone_server(
-    mode: ServerMode,
-    config: Config,
-    limits: Limits,
-    pki: Arc<Pki>,
-    store: skiff_store::Store,
-) -> Result<ApiServer, StartError> {
     config.validate()?;
     let audit = match (&config.audit_policy_file, &config.audit_log_path) {
         (Some(policy), Some(log)) => Some(Arc::new(AuditLog::open(policy, log)?)),
@@ -160,7 +124,7 @@ async fn start_cluster_or_standalone_server(
     let listen_error = |source| StartError::Listen { address: config.bind, source };
     let listener = TcpListener::bind(config.bind).await.map_err(listen_error)?;
     let local_addr = listener.local_addr().map_err(listen_error)?;
-    let listener = if mode == ServerMode::Cluster {
+    let listener = if config.mode == ServerMode::Cluster {
         Listeners::with_private(listener, Family::of(config.advertise).private())
     } else {
         listener.into()
@@ -172,9 +136,8 @@ async fn start_cluster_or_standalone_server(
 
     let shutdown = ShutdownSignals::default();
     let cancel = shutdown.closing.clone();
-    let registry =
-        assemble::build_registry(mode, &config, limits, &pki, agent_tls, store.clone(), &cancel);
-    let service = assemble::build_service(mode, config, registry, &pki, audit, advertise)?;
+    let registry = assemble::build_registry(&config, &pki, agent_tls, store.clone(), &cancel);
+    let service = assemble::build_service(config, registry, &pki, audit, advertise)?;
     let successor_tx = tokio::sync::watch::Sender::default();
     let own_node = service.0.registry.admission.objects.own_node.clone();
     let masters =

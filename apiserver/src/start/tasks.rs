@@ -117,7 +117,7 @@ impl ApiServer {
         self.spawn_while_leading(ApiService::client, |state, client| {
             crds::run_crd_controller(Arc::clone(&state.registry.kinds), client)
         });
-        if self.service.0.mode == ServerMode::Cluster {
+        if self.service.0.config.mode == ServerMode::Cluster {
             let pki = Arc::clone(&self.pki);
             self.spawn_while_leading(ApiService::client, move |state, client| {
                 let store = state.registry.store.clone();

@@ -89,7 +89,7 @@ pub async fn join_on(store: Store, change: impl FnOnce(Config) -> Config) -> Ser
 pub async fn serve_on(store: Store) -> Server {
     let dir = tempfile::tempdir().unwrap();
     let config = Config::new(dir.path(), (Ipv4Addr::LOCALHOST, 0).into(), ADVERTISED.into());
-    let pki = skiff_apiserver::open_pki(&config).unwrap();
+    let pki = skiff_apiserver::open_pki(&config, &[]).unwrap();
     let server = skiff_apiserver::serve(config, pki, store.clone()).await.unwrap();
     Server { server, store, _dir: dir, _etcd: None }
 }

@@ -125,7 +125,8 @@ async fn bootstrap_tokens_only_allow_certificate_requests() {
     let server = crate::common::start().await;
     let admin = server.admin();
     let ca = CertificateDer::from_pem_slice(server.server.pki().ca_pem().as_bytes()).unwrap();
-    let token = join::create_token(&admin, &pki::pin(&ca), Duration::from_secs(600)).await.unwrap();
+    let ttl = Duration::from_secs(600);
+    let token = join::create_token(&admin, &pki::pin(&ca), join::Purpose::Node, ttl).await.unwrap();
     assert_eq!(join::list_tokens(&admin).await.unwrap().len(), 1);
     let joining = tls_client(&server, Some(&format!("{}.{}", token.id, token.secret)));
 

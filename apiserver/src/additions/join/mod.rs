@@ -69,18 +69,9 @@ pub enum Purpose {
     Master,
 }
 
-/// Creates a join token for nodes. `ca_pin` is the hash of the cluster's CA certificate. If `ttl`
-/// is zero, the token never expires.
+/// Creates a join token for nodes or for masters. `ca_pin` is the hash of the cluster's CA
+/// certificate. If `ttl` is zero, the token never expires.
 pub async fn create_token(
-    client: &Client,
-    ca_pin: &str,
-    ttl: Duration,
-) -> Result<JoinToken, kube::Error> {
-    create_token_for(client, ca_pin, Purpose::Node, ttl).await
-}
-
-/// Creates a join token for nodes or for masters. See [`create_token`] for the other parameters.
-pub async fn create_token_for(
     client: &Client,
     ca_pin: &str,
     purpose: Purpose,

@@ -303,8 +303,8 @@ mod tests {
         let data = dir.path();
         let file = dir.path().join("backup");
         let keys = pki::dir(dir.path());
-        crate::open_pki(&Config::new(data, ([127, 0, 0, 1], 0).into(), [127, 0, 0, 1].into()))
-            .unwrap();
+        let config = Config::new(data, ([127, 0, 0, 1], 0).into(), [127, 0, 0, 1].into());
+        crate::open_pki(&config, &[]).unwrap();
         let store = Store::memory().await.unwrap();
         store.use_key(&pki::encryption_key(data).unwrap()).await.unwrap();
         let settings = Settings { command: "up".into(), ..Settings::default() };

@@ -57,7 +57,7 @@ pub(crate) async fn run(
     settings: Settings,
     master_dirs: [PathBuf; 2],
     master: Master<'_>,
-    nodes: Option<&dyn Nodes>,
+    nodes: &dyn Nodes,
 ) {
     let cluster = Stamp::of(master.store).map(|stamp| stamp.cluster).unwrap_or_default();
     let cluster_prefix = format!("skiff-{cluster:.8}-");
@@ -77,8 +77,7 @@ pub(crate) async fn run(
         events,
         nodes,
     };
-    let saves_volumes = nodes.is_some_and(|nodes| nodes.saves_volumes());
-    let volume_backups = saves_volumes.then(|| {
+    let volume_backups = nodes.saves_volumes().then(|| {
         runner.write_backups_forever(BackupSeries { suffix: VOLUMES_SUFFIX, ..series.clone() })
     });
     let object_backups = runner.write_backups_forever(series);

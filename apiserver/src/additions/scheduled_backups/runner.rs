@@ -14,7 +14,6 @@ use skiff_client::{Recorder, Severity, chain};
 use skiff_store::Store;
 use skiff_util::clock::WallTimer;
 use skiff_util::files::backups::{LISTS_DIR, SpareList};
-use skiff_util::files::room::Thresholds;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
@@ -64,7 +63,7 @@ pub(super) struct BackupRunner<'a> {
     pub(super) schedule: Schedule,
     pub(super) first_after: Option<Timestamp>,
     pub(super) events: Recorder,
-    pub(super) nodes: Option<&'a dyn Nodes>,
+    pub(super) nodes: &'a dyn Nodes,
 }
 
 /// The result of trying to write one backup.
@@ -143,8 +142,8 @@ impl BackupRunner<'_> {
         let files = list_newest_first(series).await;
         let mut needed: Vec<PathBuf> = files.iter().map(|(_, file)| file.clone()).collect();
         let mut spare = needed.clone();
-        if let Some(nodes) = self.nodes.filter(|_| series.has_volumes()) {
-            let survey = nodes.survey(files).await;
+        if series.has_volumes() {
+            let survey = self.nodes.survey(files).await;
             report.volumes = survey.volumes;
             report.last_copies = survey.last_copies;
             spare = survey.spare;
@@ -164,21 +163,16 @@ impl BackupRunner<'_> {
     }
 
     async fn write_backup(&self, series: &BackupSeries, now: Timestamp) -> Attempt {
-        let written = match (series.run_blocking(BackupSeries::ensure_dir).await, self.nodes) {
-            (Err(error), _) => Err(io::Error::new(NOT_STARTED, chain(&error))),
-            (Ok(()), Some(nodes)) if series.has_volumes() => {
-                return self.fetch_or_copy_volumes(nodes, series, now).await;
-            }
-            (Ok(()), _) => self.write_objects(series, now).await,
+        let written = match series.run_blocking(BackupSeries::ensure_dir).await {
+            Err(error) => Err(io::Error::new(NOT_STARTED, chain(&error))),
+            Ok(()) if series.has_volumes() => return self.fetch_or_copy_volumes(series, now).await,
+            Ok(()) => self.write_objects(series, now).await,
         };
         Attempt { time: now, counts_from: now, failure: written.err() }
     }
 
     async fn write_objects(&self, series: &BackupSeries, now: Timestamp) -> io::Result<()> {
-        let thresholds = match self.nodes {
-            Some(nodes) => nodes.thresholds().await,
-            None => Thresholds::around(&series.master_dirs[0]),
-        };
+        let thresholds = self.nodes.thresholds().await;
         let backup = self.master.store.backup().await.map_err(io::Error::other)?;
         let bytes = self.master.store.bytes();
         series.run_blocking(move |series| series.add_backup(backup, bytes, &thresholds, now)).await
@@ -186,12 +180,7 @@ impl BackupRunner<'_> {
 
     /// Writes a backup with the volumes that another master has copied for this scheduled time. If
     /// there is no such copy, or if it cannot be used, this master copies the volumes itself.
-    async fn fetch_or_copy_volumes(
-        &self,
-        nodes: &dyn Nodes,
-        series: &BackupSeries,
-        now: Timestamp,
-    ) -> Attempt {
+    async fn fetch_or_copy_volumes(&self, series: &BackupSeries, now: Timestamp) -> Attempt {
         let mut freshness = Freshness::at(&self.schedule, now);
         let files = list_newest_first(series).await;
         if let Some((newest_time, _)) = files.first().filter(|(time, _)| *time <= now) {
@@ -207,7 +196,7 @@ impl BackupRunner<'_> {
                 Turn::Fetch(peer, offer) => (peer, *offer),
             };
             freshness = freshness.after(offer.began);
-            match self.fetch_volumes(nodes, series, peer, offer).await {
+            match self.fetch_volumes(series, peer, offer).await {
                 Ok(attempt) => return attempt,
                 Err(error) => {
                     info!(error = chain(&error), "cannot use another master's copy of the volumes");
@@ -216,7 +205,7 @@ impl BackupRunner<'_> {
         };
 
         let began = skiff_util::clock::now();
-        let saved = self.save_volumes(nodes, series, began, None).await;
+        let saved = self.save_volumes(series, began, None).await;
         let finished = skiff_util::clock::now();
         let failure = match saved {
             Ok(saved) => {
@@ -231,7 +220,6 @@ impl BackupRunner<'_> {
 
     async fn fetch_volumes(
         &self,
-        nodes: &dyn Nodes,
         series: &BackupSeries,
         peer: kube::Client,
         offer: Offer,
@@ -239,7 +227,7 @@ impl BackupRunner<'_> {
         // The other master's clock may be a little ahead.
         let time = offer.began.min(skiff_util::clock::now());
         let copied_at = offer.finished;
-        let saved = self.save_volumes(nodes, series, time, Some(offer.into_source(peer))).await?;
+        let saved = self.save_volumes(series, time, Some(offer.into_source(peer))).await?;
         let counts_from = match self.schedule {
             // Count the period from the copy, so that all masters are due at the same time.
             Schedule::Every(_) => copied_at.min(skiff_util::clock::now()),
@@ -250,7 +238,6 @@ impl BackupRunner<'_> {
 
     async fn save_volumes(
         &self,
-        nodes: &dyn Nodes,
         series: &BackupSeries,
         time: Timestamp,
         source: Option<Source>,
@@ -263,7 +250,7 @@ impl BackupRunner<'_> {
             period: self.period(time),
             source,
         };
-        nodes.save(job).await
+        self.nodes.save(job).await
     }
 
     /// Records an Event for each claim that the backup lacks. Returns the error of the backup, or

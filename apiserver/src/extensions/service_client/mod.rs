@@ -336,14 +336,14 @@ impl ServiceClient {
     /// Creates a client for tests that never call a Service.
     pub(crate) fn for_tests(objects: Objects) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let pki = crate::pki::Pki::open(crate::pki::PkiConfig {
+        let config = crate::pki::PkiConfig {
             data_dir: dir.path().to_owned(),
             advertise: IpAddr::from([127, 0, 0, 1]),
             service_ip: IpAddr::from([10, 96, 0, 1]),
             cluster_domain: "cluster.local".to_owned(),
             names: Vec::new(),
-        });
-        let pki = pki.unwrap();
+        };
+        let pki = crate::pki::Pki::open(config, &[]).unwrap();
         let agents = pki.agent_client_config().unwrap();
         Self::new(objects, agents, Arc::clone(pki.front_proxy()), IpAddr::from([127, 0, 0, 1]))
     }

@@ -169,14 +169,14 @@ fn requests_are_parsed_and_signed() {
 }
 
 fn open_pki_in(dir: &tempfile::TempDir) -> Arc<Pki> {
-    let pki = Pki::open(PkiConfig {
+    let config = PkiConfig {
         data_dir: dir.path().to_owned(),
         advertise: [127, 0, 0, 1].into(),
         service_ip: [10, 96, 0, 1].into(),
         cluster_domain: "cluster.local".to_owned(),
         names: Vec::new(),
-    });
-    Arc::new(pki.unwrap())
+    };
+    Arc::new(Pki::open(config, &[]).unwrap())
 }
 
 #[test]

@@ -94,8 +94,6 @@ pub(crate) struct ServerState {
     pub(crate) has_caught_up: AtomicBool,
     /// Counts and times requests, and serves `/metrics`.
     pub(crate) metrics: Metrics,
-    /// Whether the API server is part of a cluster, or runs alone for a test suite.
-    pub(crate) mode: crate::config::ServerMode,
     /// Limits the number of concurrent requests. Watches and streams such as `exec` do not count.
     pub(crate) in_flight: InFlightLimits,
     /// Limits how many requests with large bodies are processed at the same time.
