@@ -35,7 +35,8 @@ const SLOW_SYNC_MAX_AGE: Duration = Duration::from_secs(300);
 pub struct Report {
     /// The master's name, or its address if the cluster uses etcd.
     pub name: String,
-    /// The absolute path of the master's data directory, which commands on that master need.
+    /// The absolute path of the master's data directory, which commands on that master need. A
+    /// master of 0.1.6 leaves this field out.
     pub data_dir: Option<String>,
     /// The master's latest slow disk sync, if there was one in the last five minutes.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -46,8 +47,8 @@ pub struct Report {
     /// The state of the master's scheduled backups that also contain volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_backups: Option<Backups>,
-    /// The time of the newest revocation that the master has applied. A master that cannot refuse
-    /// revoked credentials leaves this field out.
+    /// The time of the newest revocation that the master has applied. A master of 0.1.6 cannot
+    /// refuse revoked credentials, and leaves this field out.
     pub newest_revocation: Option<Timestamp>,
 }
 

@@ -83,8 +83,7 @@ pub struct Group {
     pub members: Vec<Member>,
 }
 
-/// The response to `GET /skiff/v1/members`. Masters of earlier releases send only the fields of
-/// `group`.
+/// The response to `GET /skiff/v1/members`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupStatus {
@@ -92,12 +91,12 @@ pub struct GroupStatus {
     #[serde(flatten)]
     pub group: Group,
     /// Index of this member's newest log entry, committed or not.
-    pub last_index: Option<u64>,
+    pub last_index: u64,
     /// The term of this member's newest log entry. When two logs are compared, the log with the
     /// higher term is ahead. If the terms are equal, the log with the higher index is ahead.
-    pub last_term: Option<u64>,
+    pub last_term: u64,
     /// Whether the group has a quorum. To find out, the member performs a read that a majority must
-    /// confirm.
+    /// confirm. The value is `None` if the request has the query `local`.
     pub has_quorum: Option<bool>,
 }
 
@@ -124,68 +123,29 @@ pub struct Member {
     pub active: Option<bool>,
 }
 
-/// The body of a new master's request to join the cluster.
+/// The body of a new master's request to join the cluster. The new master starts as a Raft learner,
+/// which cannot vote, and remains a learner until it calls [`crate::ApiServer::obtain_vote`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct JoinRequest {
     /// The name of the new master.
     pub name: String,
     /// The `HOST:PORT` of the new master's API server.
     pub address: String,
-}
-
-/// A join request that can also replace an earlier, unfinished attempt of the same master.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct JoinAttempt {
-    /// The name and the address of the new master.
-    #[serde(flatten)]
-    pub request: JoinRequest,
     /// The Raft member id that the joining master got in an earlier, unfinished attempt to join.
     /// That member never received any data, so it is removed and replaced by a new member.
     pub replaces: Option<u64>,
-}
-
-/// A join request that also says whether the new master is a node as well.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct NodeJoin {
-    /// The new master's name and address, and its earlier attempt to join, if any.
-    #[serde(flatten)]
-    pub attempt: JoinAttempt,
     /// Whether the new master also runs a node, which has the same name as the master.
     #[serde(default)]
     pub runs_node: bool,
-}
-
-/// The complete body of a new master's request to join the cluster. A new master starts as a Raft
-/// learner, which cannot vote. The request can keep the master a learner until the master asks to
-/// become a voter.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct MasterJoin {
-    #[serde(flatten)]
-    join: NodeJoin,
-    /// Whether the new master stays a Raft learner until it asks to become a voter. Masters of
-    /// earlier releases never ask, so the leader makes them voters automatically.
+    /// This must be true. Otherwise a master of 0.1.6 makes the new master a voter before the new
+    /// master has asked. Later masters ignore the field.
     #[serde(default)]
-    asks_for_vote: bool,
-    /// Whether the new master may replace a voter that has the same address.
+    pub asks_for_vote: bool,
+    /// Whether the new master may replace a voter that has the same address. The sender must be
+    /// sure that the old voter no longer listens on that address.
     #[serde(default)]
-    takes_address: bool,
-}
-
-impl MasterJoin {
-    /// Creates the join request of a master that remains a learner until it calls
-    /// `ApiServer::obtain_vote`.
-    pub fn new(join: NodeJoin) -> Self {
-        Self { join, asks_for_vote: true, takes_address: false }
-    }
-
-    /// Allows the new master to replace an existing voter that has the same address. The caller
-    /// must be sure that the old voter no longer listens on that address.
-    #[must_use]
-    pub fn taking_address(self) -> Self {
-        Self { takes_address: true, ..self }
-    }
+    pub takes_address: bool,
 }
 
 /// The response to a join request: the new master's id, and the cluster's keys and settings.
@@ -261,8 +221,7 @@ pub async fn remove(store: &Store, id: u64) -> Result<(), StoreError> {
 /// Asks the Raft leader to promote this master from learner to voter. Then waits, as
 /// `ApiServer::obtain_vote` describes.
 ///
-/// To ask, the master sets the flag `promote` in its own membership record (`Contact`). Leaders of
-/// all Skiff releases obey this flag.
+/// To ask, the master sets the flag `promote` in its own membership record (`Contact`).
 pub(crate) async fn request_promotion_to_voter(store: &Store) -> Result<(), StoreError> {
     let id = store.stats().member;
     let mut members_changed_rx = store.members_changed();
@@ -296,8 +255,8 @@ async fn read_group_status(store: &Store) -> GroupStatus {
 
 /// Returns the state of the group without asking another master.
 pub(super) fn read_local_status(store: &Store) -> GroupStatus {
-    let last_index = Some(store.stats().last_index);
-    let last_term = Some(store.last_term());
+    let last_index = store.stats().last_index;
+    let last_term = store.last_term();
     GroupStatus { group: describe_raft_group(store), last_index, last_term, has_quorum: None }
 }
 
@@ -349,15 +308,14 @@ async fn handle_join_request(
     store: &Store,
     config: &Config,
 ) -> Result<Response<Body>, ApiError> {
-    let MasterJoin { join, asks_for_vote, takes_address } =
+    let request: JoinRequest =
         serde_json::from_slice(&read_request_body(body).await?).map_err(|error| {
             ApiError::bad_request(format!("the body is not a valid request to join: {error}"))
         })?;
-    let NodeJoin { attempt: JoinAttempt { request, replaces }, runs_node } = join;
     if request.address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
         return Err(ApiError::bad_request("the address of a master must have the form HOST:PORT"));
     }
-    if runs_node {
+    if request.runs_node {
         check_node_name_is_free(&request, store).await?;
     }
     // The new master needs the key files that all masters share, such as the CA key. Check that
@@ -367,7 +325,7 @@ async fn handle_join_request(
     for MemberStatus { id, contact, voter, leader, .. } in store.members() {
         let has_same_address = contact.address == request.address;
         let is_known_alive = leader || id == store.stats().member;
-        if has_same_address && (is_known_alive || voter && !takes_address) {
+        if has_same_address && (is_known_alive || voter && !request.takes_address) {
             let advice = match is_known_alive {
                 true => "give this master its own address with --node-ip".to_owned(),
                 false => format!("if it is lost, run `skiff member remove {id}` on another master"),
@@ -378,11 +336,11 @@ async fn handle_join_request(
         // Remove an old member that the new master replaces. This is a member with the same
         // address, or the learner that the request names. For example, such a member remains if the
         // master never received the response to an earlier join request.
-        if has_same_address || !voter && Some(id) == replaces {
+        if has_same_address || !voter && Some(id) == request.replaces {
             apply_membership_change(store, Change::Remove { id }).await?;
         }
     }
-    let contact = Contact { address: request.address, name: request.name, promote: !asks_for_vote };
+    let contact = Contact { address: request.address, name: request.name, promote: false };
     let id = apply_membership_change(store, Change::AddLearner { id: 0, contact }).await?;
     // Read the shared key files again, now that the new master is a member. A key rotation may have
     // created a new key since the first read, and the new master needs that key too.
@@ -441,25 +399,6 @@ pub(super) fn read_shared_keys(data_dir: &Path) -> Result<Vec<(String, String)>,
     };
     let history = [HISTORY].into_iter().filter(|name| dir.join(name).exists());
     SHARED_KEYS.into_iter().chain(history).map(read).collect()
-}
-
-/// Writes the keys that a new master has received into its `pki` directory.
-pub fn save_keys(data_dir: &Path, keys: &[(String, String)]) -> Result<(), pki::PkiError> {
-    let dir = pki::dir(data_dir);
-    files::ensure_dir(&dir)?;
-    // Write the certificate last, because a certificate authority without its certificate counts as
-    // not yet created.
-    let (certificates, secrets): (Vec<_>, Vec<_>) =
-        keys.iter().partition(|(name, _)| name.ends_with(".crt"));
-    for (name, text) in secrets.into_iter().chain(certificates) {
-        if !is_shared_key_file(name) {
-            continue;
-        }
-        let public = name.ends_with(".crt");
-        let access = if public { files::Access::Public } else { files::Access::Private };
-        files::write(&dir.join(name), text.as_bytes(), access)?;
-    }
-    Ok(())
 }
 
 async fn read_request_body(body: Body) -> Result<Bytes, ApiError> {
@@ -528,12 +467,11 @@ mod tests {
         assert_eq!(ids, [1, 3], "ids are not reused");
         let corrected =
             r#"{"name":"two","address":"10.0.0.3:6443","replaces":3,"asksForVote":true}"#;
-        assert!(store.members()[1].contact.promote);
         assert_eq!(
             status_code_of_request(&store, &config, Method::POST, JOIN_PATH, corrected).await,
             200
         );
-        assert!(!store.members()[1].contact.promote);
+        assert!(!store.members()[1].contact.promote, "a new master must ask for its vote");
         assert_eq!(
             status_code_of_request(&store, &config, Method::DELETE, "/skiff/v1/members/4", "")
                 .await,
@@ -558,24 +496,6 @@ mod tests {
         let GroupStatus { group, last_index, last_term, has_quorum } =
             read_group_status(other).await;
         assert_eq!((group.members.len(), has_quorum), (1, Some(true)));
-        assert_eq!((last_index, last_term), (Some(group.applied_index), Some(group.term)));
-    }
-
-    #[test]
-    fn a_new_master_stores_only_shared_keys() {
-        let from = tempfile::tempdir().unwrap();
-        let to = tempfile::tempdir().unwrap();
-        let config = Config::new(from.path(), ([127, 0, 0, 1], 0).into(), [127, 0, 0, 1].into());
-        drop(crate::open_pki(&config, &[]).unwrap());
-        let key = pki::encryption_key(from.path()).unwrap();
-        let mut keys = read_shared_keys(from.path()).unwrap();
-        keys.push(("../elsewhere".into(), "no".into()));
-        save_keys(to.path(), &keys).unwrap();
-        assert_eq!(pki::encryption_key(to.path()).unwrap(), key);
-        assert!(!to.path().join("elsewhere").exists());
-        let joined = Config { data_dir: to.path().to_owned(), ..config.clone() };
-        let original_pki = crate::open_pki(&config, &[]).unwrap();
-        let joined_pki = crate::open_pki(&joined, &[]).unwrap();
-        assert_eq!(original_pki.ca_pem(), joined_pki.ca_pem());
+        assert_eq!((last_index, last_term), (group.applied_index, group.term));
     }
 }

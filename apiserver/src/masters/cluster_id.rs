@@ -51,8 +51,7 @@ impl Stamp {
     }
 
     /// Parses the cluster's id, the Raft group's id and the store's revision from the response
-    /// header `skiff-cluster`. Returns `None` if the header is missing or invalid. Masters of
-    /// earlier releases do not send it.
+    /// header `skiff-cluster`. Returns `None` if the header is missing or invalid.
     pub fn read(headers: &HeaderMap) -> Option<Self> {
         let mut words = headers.get(HEADER)?.to_str().ok()?.split(' ');
         Some(Self {

@@ -62,13 +62,7 @@ pub fn stored(store: &Store) -> Option<ClusterSettings> {
         .and_then(|json| skiff_codec::decode::<ConfigMap>(&json))
         .and_then(|config_map| ClusterSettings::parse(&config_map));
     if let Err(error) = &parsed {
-        // The agent also logs a warning if it cannot parse the cluster's settings. Use the agent's
-        // log target here, so that a log filter from an earlier release matches both warnings.
-        warn!(
-            target: "skiff_agent::cluster_settings",
-            error = chain(error),
-            "cannot parse the cluster's settings"
-        );
+        warn!(error = chain(error), "cannot parse the cluster's settings");
     }
     parsed.ok()
 }

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_converts_the_key_of_an_earlier_release() {
+    fn a_renewal_converts_a_pkcs8_key() {
         let key_pem =
             rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
         let mut file = skiff_text::yaml::read(&original_kubeconfig()).unwrap();

@@ -4,9 +4,9 @@
 //! Reads return the stored bytes without checking them, so an object of the wrong kind would reach
 //! every client and controller. [`check_kinds_match_keys`] refuses to commit such an object.
 //!
-//! A store may already contain such objects, and [`repair_stored_kinds`] corrects them. They are
-//! written by an old version of Skiff (commit `6608394`). That version stores a PodDisruptionBudget
-//! as a Pod after an eviction, and stores a pod as a Binding after a POST to `bindings`.
+//! A store or a backup may already contain such objects, and [`repair_stored_kinds`] corrects them.
+//! Two cases are known: a PodDisruptionBudget that is stored as a Pod, and a pod that is stored as
+//! a Binding.
 
 use skiff_api::catalogue::{self, Resource};
 use skiff_api::meta::split_api_version;

@@ -149,7 +149,7 @@ fn append_json_field(
 }
 
 /// Brings a stored object into canonical form, so that it can be compared with its new version.
-/// This is needed because objects from older releases may contain values that are now omitted.
+/// This is needed because a stored object may contain empty values that the canonical form omits.
 pub(crate) fn canonicalize(resource: &Resource, object: &mut Value) {
     if let Some(shape) = resource.behaviour.shape()
         && let Err(error) = skiff_api::shape::canonicalize(object, shape)

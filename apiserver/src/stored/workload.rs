@@ -1,5 +1,5 @@
-//! Recognizes the pods of workloads that were created under an older release of Skiff. That release
-//! did not validate pods again after admission had changed them.
+//! Recognizes the pods of workloads that are older than the cluster's annotation `VALIDATED_SINCE`.
+//! Before that time, pods were not validated again after admission had changed them.
 //!
 //! A LimitRange or a webhook may make such pods invalid. They must be accepted nevertheless, so
 //! that these workloads keep running.

@@ -108,7 +108,7 @@ impl RaftState {
             None => Role::Electing,
         };
         // The master reads the two indexes one after the other, and its log may grow in between.
-        let last_index = status.last_index.unwrap_or(0).max(group.applied_index);
+        let last_index = status.last_index.max(group.applied_index);
         Some(Self {
             role,
             term: group.term,
@@ -251,6 +251,7 @@ mod tests {
             let status = json!({
                 "member": member, "term": 2, "appliedIndex": 8, "revision": 5, "logBytes": 0,
                 "stateBytes": 0, "syncs": 0, "syncMicros": 0, "members": members, "lastIndex": 9,
+                "lastTerm": 2,
             });
             serde_json::from_value(status).unwrap()
         };

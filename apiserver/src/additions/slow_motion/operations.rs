@@ -190,10 +190,6 @@ impl ComponentPauser {
         let answer =
             in_process::send_json_request(&leader, http::Method::POST, &path, Some(input)).await;
         answer.map_err(|error| match error {
-            kube::Error::Api(status) if status.code == 403 => ApiError::bad_request(
-                "the leading master of this lab runs an older Skiff; stop the lab's machines \
-                 with `skiff lab stop`, then run `skiff lab up`",
-            ),
             kube::Error::Api(status) if status.code < 500 => ApiError::bad_request(status.message),
             _ => no_leader_error(),
         })

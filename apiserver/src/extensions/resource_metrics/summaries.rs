@@ -32,8 +32,8 @@ pub(super) struct Summary {
 pub(super) struct Stats {
     pub(super) cpu: Option<CpuStats>,
     pub(super) memory: Option<MemoryStats>,
-    /// The length of the period over which the CPU usage was measured, such as `10s`. Kubelets and
-    /// the agents of earlier releases do not report it.
+    /// The length of the period over which the CPU usage was measured, such as `10s`. Kubelets do
+    /// not report it.
     pub(super) window: Option<String>,
     /// The name of a container.
     pub(super) name: String,
