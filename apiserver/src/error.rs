@@ -391,6 +391,12 @@ impl ApiError {
     }
 }
 
+impl axum::response::IntoResponse for ApiError {
+    fn into_response(self) -> Response<Body> {
+        ApiError::into_response(self)
+    }
+}
+
 /// Creates a 500 error with the text of `cause`. This function is a shorthand for use with
 /// `map_err`.
 pub(crate) fn internal(cause: impl ToString) -> ApiError {

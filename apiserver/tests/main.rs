@@ -19,6 +19,7 @@ mod deletions;
 mod indentation;
 mod lagging;
 mod limits;
+mod paths;
 mod policies;
 mod protocol;
 mod raft;

@@ -165,46 +165,31 @@ pub struct JoinAnswer {
 /// The names of the key and certificate files that all masters share.
 const SHARED_KEYS: [&str; 4] = ["ca.crt", "ca.key", "sa.key", "sealing.key"];
 
-/// Handles a request for [`MEMBERS_PATH`] or [`JOIN_PATH`]. Returns `None` if the request is for
-/// another route.
-pub(crate) async fn handle_request(
+/// Handles a request for [`MEMBERS_PATH`], or for a path below it.
+pub(crate) async fn handle_members_request(
     method: &Method,
     path: &str,
     query: &str,
-    body: Body,
     store: &Store,
-    config: &Config,
-) -> Option<Result<Response<Body>, ApiError>> {
-    let subpath = match path.strip_prefix(MEMBERS_PATH) {
-        Some(subpath) if subpath.is_empty() || subpath.starts_with('/') => subpath,
-        _ if path == JOIN_PATH && *method == Method::POST => {
-            return Some(handle_join_request(body, store, config).await);
-        }
-        _ => return None,
-    };
+) -> Result<Response<Body>, ApiError> {
+    let subpath = path.strip_prefix(MEMBERS_PATH).unwrap_or_default();
     let segments: Vec<&str> = subpath.split('/').skip(1).collect();
     let parse_id = |text: &str| {
         text.parse::<u64>().map_err(|_| ApiError::bad_request("a member's id must be a number"))
     };
-    let response = async {
-        match (method, &segments[..]) {
-            (&Method::GET, []) if query == LOCAL_STATUS_QUERY => {
-                return ok_json_response(&read_local_status(store));
-            }
-            (&Method::GET, []) => return ok_json_response(&read_group_status(store).await),
-            (&Method::DELETE, [member]) => remove(store, parse_id(member)?).await?,
-            (&Method::POST, [member, "promote"]) => {
-                apply_membership_change(
-                    store,
-                    Change::Promote { id: parse_id(member)?, replaces: None },
-                )
-                .await?;
-            }
-            _ => return Err(ApiError::method_not_allowed()),
+    match (method, &segments[..]) {
+        (&Method::GET, []) if query == LOCAL_STATUS_QUERY => {
+            return ok_json_response(&read_local_status(store));
         }
-        ok_json_response(&describe_raft_group(store))
-    };
-    Some(response.await)
+        (&Method::GET, []) => return ok_json_response(&read_group_status(store).await),
+        (&Method::DELETE, [member]) => remove(store, parse_id(member)?).await?,
+        (&Method::POST, [member, "promote"]) => {
+            let promotion = Change::Promote { id: parse_id(member)?, replaces: None };
+            apply_membership_change(store, promotion).await?;
+        }
+        _ => return Err(ApiError::method_not_allowed()),
+    }
+    ok_json_response(&describe_raft_group(store))
 }
 
 /// Removes a member from the Raft group. A member can also remove itself. On success, the other
@@ -303,7 +288,8 @@ impl From<MemberStatus> for Member {
     }
 }
 
-async fn handle_join_request(
+/// Handles a POST to [`JOIN_PATH`].
+pub(crate) async fn handle_join_request(
     body: Body,
     store: &Store,
     config: &Config,
@@ -417,11 +403,12 @@ mod tests {
         path: &str,
         body: &str,
     ) -> u16 {
-        match handle_request(&method, path, "", Body::from(body.to_owned()), store, config).await {
-            None => 0,
-            Some(Ok(response)) => response.status().as_u16(),
-            Some(Err(error)) => error.into_response().status().as_u16(),
-        }
+        let outcome = if path == JOIN_PATH {
+            handle_join_request(Body::from(body.to_owned()), store, config).await
+        } else {
+            handle_members_request(&method, path, "", store).await
+        };
+        outcome.unwrap_or_else(ApiError::into_response).status().as_u16()
     }
 
     #[tokio::test]
@@ -432,7 +419,6 @@ mod tests {
         let join = r#"{"name":"two","address":"10.0.0.2:6443"}"#;
         let cases = [
             (Method::GET, MEMBERS_PATH, "", 200),
-            (Method::GET, "/skiff/v1/membersonly", "", 0),
             (Method::PUT, MEMBERS_PATH, "", 405),
             (Method::DELETE, "/skiff/v1/members/x", "", 400),
             (Method::DELETE, "/skiff/v1/members/1", "", 400),

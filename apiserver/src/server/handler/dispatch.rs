@@ -4,6 +4,7 @@
 //! other things, so this file sorts the requests into four groups:
 //!
 //! - Paths that are not resources, such as `/healthz`, `/metrics` and the discovery documents.
+//!   The router in `paths.rs` serves them.
 //! - Resources with special handlers, such as the resource metrics that `kubectl top` shows.
 //! - Resources of aggregated API servers. These servers run outside Skiff, and requests are
 //!   forwarded to them.
@@ -14,12 +15,12 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::request::Parts;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{Request, Response, StatusCode};
 
-use super::{ServerState, is_stream_request, streams};
-use crate::additions::scheduled_backups::OFFER_PATH;
+use super::paths::{self, PathRequest};
+use super::{ServerState, is_stream_request};
+use crate::additions::mesh_certificates;
 use crate::additions::scheduling::SchedulingExplainer;
-use crate::additions::{backup, key_rotation, master_reports, members, mesh_certificates, raft};
 use crate::admission::Recorder;
 use crate::authz::gateway;
 use crate::error::ApiError;
@@ -94,7 +95,8 @@ impl ServerState {
         recorder: &Arc<Recorder>,
     ) -> Result<Response<Body>, ApiError> {
         if !info.is_resource_request {
-            return Box::pin(self.serve_non_resource_path(&info, &user, parts, body)).await;
+            let request = PathRequest { state: Arc::clone(self), user, parts };
+            return Ok(Box::pin(paths::route(request, body)).await);
         }
 
         // A few resources have special handlers.
@@ -267,128 +269,8 @@ impl ServerState {
         })
     }
 
-    /// Serves a path that does not refer to a resource, such as `/metrics`, `/healthz` or `/apis`.
-    async fn serve_non_resource_path(
-        self: &Arc<Self>,
-        info: &RequestInfo,
-        user: &UserInfo,
-        parts: Parts,
-        body: Body,
-    ) -> Result<Response<Body>, ApiError> {
-        let path = info.path.trim_end_matches('/');
-        let query = parts.uri.query().unwrap_or_default();
-        let store = &self.registry.store;
-
-        // Only two groups of non-resource paths accept methods other than GET and HEAD. These are
-        // the paths that manage the masters, and the path for key rotation. Handle these first.
-        if let Some(response) =
-            members::handle_request(&parts.method, path, query, body, store, &self.config).await
-        {
-            return response;
-        }
-        if path == key_rotation::PATH {
-            return key_rotation::handle_request(&parts.method, query, store).await;
-        }
-
-        // All other paths are read-only.
-        if !matches!(parts.method, Method::GET | Method::HEAD) {
-            return Err(ApiError::method_not_allowed());
-        }
-        match path {
-            "/metrics" => {
-                let quota = self.registry.store_quota.quota_bytes();
-                let aggregated = self.aggregation.unavailable_servers_metric();
-                let backups = self.additions.reports.backup_metrics();
-                return Ok(self.metrics.metrics_response(store, quota, aggregated, backups));
-            }
-            streams::PATH => return self.accept_stream_socket(user, parts),
-            backup::PATH => return backup::stream_backup(&self.registry.store).await,
-            OFFER_PATH => return self.additions.volume_offers.handle_request(user, query).await,
-            raft::PATH => return self.additions.raft.handle_request(&self.registry, user, query),
-            master_reports::PATH => {
-                return ok_json_response(
-                    &self.additions.reports.collect_reports_from_all_masters().await,
-                );
-            }
-            crate::masters::OWN_REPORT_PATH => {
-                return ok_json_response(&self.additions.reports.local_report());
-            }
-            "/.well-known/openid-configuration" => {
-                let configuration = self.authenticator.openid_configuration();
-                return issuer_response(&configuration, "application/json");
-            }
-            "/openid/v1/jwks" => {
-                return issuer_response(&self.authenticator.jwks(), "application/jwk-set+json");
-            }
-            _ => {}
-        }
-
-        // Health checks and diagnosis have several paths each. They return `None` for other paths.
-        if let Some(response) = self.health.serve_health_endpoint(path, query, &self.registry).await
-        {
-            return Ok(response);
-        }
-        let make_client = || super::ApiService(Arc::clone(self)).client(user.clone());
-        if let Some(response) =
-            self.additions.observability.handle_request(user, make_client, &info.path, query).await
-        {
-            return response;
-        }
-
-        self.serve_api_description(path, user, parts).await
-    }
-
-    /// Serves the documents that describe the API to clients: the OpenAPI schemas and the discovery
-    /// documents. Fails with a 404 if `path` refers to no such document.
-    async fn serve_api_description(
-        &self,
-        path: &str,
-        user: &UserInfo,
-        parts: Parts,
-    ) -> Result<Response<Body>, ApiError> {
-        // Some discovery and OpenAPI documents must also list the aggregated APIs, which are added
-        // below. Such a document must be fetched in an editable form. So `plain_headers` are
-        // request headers that turn off compression and caching.
-        let plain_headers =
-            self.aggregation.headers_for_discovery_before_merge(path, &parts.headers);
-        let headers = plain_headers.as_ref().unwrap_or(&parts.headers);
-
-        // Get the requested OpenAPI or discovery document as this server provides it, without the
-        // aggregated APIs.
-        let query = parts.uri.query().unwrap_or_default();
-        let local_document = match self.openapi_documents.serve_document(path, query, headers).await
-        {
-            Ok(Some(schema)) => Ok(schema),
-            Ok(None) => self.discovery.serve_document(path, headers),
-            Err(error) => Err(error),
-        };
-        let document = if plain_headers.is_some() {
-            self.aggregation.add_aggregated_apis(path, local_document, &parts.headers).await
-        } else {
-            local_document
-        };
-
-        // A document that this server does not have may belong to an aggregated API server.
-        let is_not_found = matches!(&document, Err(error) if error.code == StatusCode::NOT_FOUND);
-        if is_not_found && let Some(remote) = self.aggregation.find_api_for_document(path) {
-            return self.forward_to_aggregated_server(&remote, user, parts, Body::empty()).await;
-        }
-
-        // As in Kubernetes, the list of paths and the version are always indented, and the large
-        // OpenAPI documents never are.
-        let indents_json = match path {
-            "" | "/version" => true,
-            _ if path.starts_with("/openapi/") => false,
-            _ => indent::is_wanted(&parts.uri, &parts.headers),
-        };
-        if indents_json {
-            return Ok(indent::indent_response(document?).await);
-        }
-        document
-    }
-
     /// Forwards a request to the aggregated API server `remote`, on behalf of `user`.
-    async fn forward_to_aggregated_server(
+    pub(super) async fn forward_to_aggregated_server(
         &self,
         remote: &AggregatedApi,
         user: &UserInfo,
@@ -399,17 +281,4 @@ impl ServerState {
         Box::pin(self.aggregation.forward_request(remote, user, &self.registry.streams, request))
             .await
     }
-}
-
-/// Builds the response with a document of the ServiceAccount token issuer. As in Kubernetes, a
-/// program that verifies tokens may cache the document for an hour.
-fn issuer_response(
-    document: &impl serde::Serialize,
-    media_type: &'static str,
-) -> Result<Response<Body>, ApiError> {
-    let mut response = ok_json_response(document)?;
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("public, max-age=3600"));
-    Ok(response)
 }

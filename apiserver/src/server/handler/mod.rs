@@ -21,6 +21,7 @@
 mod catch_up;
 mod dispatch;
 mod limit;
+mod paths;
 pub(crate) mod recheck;
 mod slow;
 mod streams;
