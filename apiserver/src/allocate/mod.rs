@@ -5,8 +5,9 @@
 //! Services can therefore never get the same address, and no repair loop is necessary.
 //!
 //! The `plan_*` functions fill in a Service and return the keys to write and to delete. This module
-//! never writes to the store.
+//! never writes to the store. The registry calls it through the trait [`Allocator`].
 
+mod allocator;
 mod families;
 mod ranges;
 
@@ -17,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use skiff_api::catalogue::{FieldError, Resource};
+use skiff_api::catalogue::FieldError;
 use skiff_api::untyped::Place as _;
 use skiff_store::{Compare, Draft, Entry, Key, KeyRange, Snapshot, Write};
 use skiff_util::ip::Cidrs;
@@ -25,6 +26,7 @@ use skiff_util::ip::Cidrs;
 use crate::error::{ApiError, invalid_field};
 use crate::stored::object;
 use crate::stored::object_keys;
+pub(crate) use allocator::{AllocationPlan, Allocator};
 use ranges::{AddressRange, PortRange};
 
 /// The key prefix of allocated cluster IPs. Allocation keys cannot collide with the keys of
@@ -42,97 +44,20 @@ pub(crate) struct ClusterIpAndNodePortAllocator {
     ports: PortRange,
 }
 
-/// Each cluster IP and node port in use is reserved by a key in the store. This type lists the
-/// conditions and writes that create or delete such keys. They must be in the same transaction as
-/// the write of the Service.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct AllocationPlan {
-    pub(crate) compares: Vec<Compare>,
-    pub(crate) writes: Vec<Write>,
-}
-
-impl AllocationPlan {
-    /// Adds the conditions and writes in `self` to the store transaction `txn`, so that they are
-    /// committed together with the object.
-    pub(crate) fn add_to(self, txn: &mut skiff_store::Txn) {
-        txn.compares.extend(self.compares);
-        txn.writes.extend(self.writes);
-    }
-}
-
-impl ClusterIpAndNodePortAllocator {
-    /// Creates an allocator that takes cluster IPs from `networks` and node ports from `ports`.
-    /// There is one network for each IP family.
-    pub(crate) fn new(networks: Cidrs, ports: RangeInclusive<u16>) -> Self {
-        Self { networks, ports: PortRange::new(ports) }
+impl Allocator for ClusterIpAndNodePortAllocator {
+    fn carry_over(&self, service: &mut Value, old: &Value) {
+        copy_ips_and_ports_from_old_service(service, old);
     }
 
-    /// Whether objects of this resource get cluster IPs and node ports. Only Services do.
-    pub(crate) fn needs_cluster_ips_or_node_ports(resource: &Resource) -> bool {
-        resource.group.is_empty() && resource.plural == "services"
-    }
-
-    /// Fills in the cluster IPs and node ports of a new Service, and returns the writes that
-    /// allocate them.
-    pub(crate) fn plan_ips_and_ports_for_new_service(
+    fn plan_create(
         &self,
         snapshot: &Snapshot,
         service: &mut Value,
     ) -> Result<AllocationPlan, ApiError> {
-        self.plan_ips_and_ports_for_updated_service(snapshot, service, &Value::Null)
+        self.plan_update(snapshot, service, &Value::Null)
     }
 
-    /// Returns the writes that release the cluster IPs and node ports of a Service.
-    fn plan_freeing_ips_and_ports(service: &Value) -> AllocationPlan {
-        let writes =
-            allocation_keys(service).into_iter().map(|key| Write::Delete(Arc::from(key))).collect();
-        AllocationPlan { compares: Vec::new(), writes }
-    }
-
-    /// Returns the additional store writes for removing a Service. They free the Service's cluster
-    /// IPs and node ports.
-    ///
-    /// The writes may also delete the Service's Endpoints object. If the Service has no selector, a
-    /// user wrote that object, and a later Service with the same name would inherit it. So it is
-    /// deleted, unless it has finalizers. If the Service has a selector, a controller deletes its
-    /// Endpoints.
-    pub(crate) fn plan_service_removal(snapshot: &Snapshot, service: &Value) -> AllocationPlan {
-        let mut plan = Self::plan_freeing_ips_and_ports(service);
-        let namespace = object::meta(service, "namespace");
-        let name = object::meta(service, "name");
-        if service["spec"]["selector"].as_object().is_none_or(|labels| labels.is_empty())
-            && let Some(entry) =
-                snapshot.get(&object_keys::object("", "endpoints", namespace, name))
-            && object::decode_entry(&entry)
-                .is_ok_and(|endpoints| endpoints["metadata"]["finalizers"][0].is_null())
-        {
-            plan.compares.push(Compare::Unchanged(entry.key.clone(), entry.modified));
-            plan.writes.push(Write::Delete(entry.key.clone()));
-        }
-        plan
-    }
-
-    /// Returns the writes that free the cluster IPs and node ports of a stored Service, if the
-    /// Service cannot be parsed.
-    ///
-    /// Each reserved IP or port has a key in the store, whose value is the Service's
-    /// `namespace/name`. This function finds all such keys with the value `owner`.
-    pub(crate) fn plan_release_by_owner(snapshot: &Snapshot, owner: &str) -> AllocationPlan {
-        let owned_keys = [ADDRESS_KEY_PREFIX, PORT_KEY_PREFIX].into_iter().flat_map(|prefix| {
-            let range = KeyRange::prefix(prefix);
-            let belongs_to_owner = |entry: &&Arc<Entry>| entry.value == owner.as_bytes();
-            snapshot
-                .range(&range)
-                .filter(belongs_to_owner)
-                .map(|entry| entry.key.clone())
-                .collect::<Vec<_>>()
-        });
-        AllocationPlan { compares: Vec::new(), writes: owned_keys.map(Write::Delete).collect() }
-    }
-
-    /// Fills in the cluster IPs and node ports of an updated Service, and returns the writes that
-    /// allocate and release them. Call [`copy_ips_and_ports_from_old_service`] on the Service first.
-    pub(crate) fn plan_ips_and_ports_for_updated_service(
+    fn plan_update(
         &self,
         snapshot: &Snapshot,
         service: &mut Value,
@@ -167,6 +92,62 @@ impl ClusterIpAndNodePortAllocator {
             plan.writes.push(Write::Delete(Arc::from(key.as_str())));
         }
         Ok(plan)
+    }
+
+    /// Returns the additional store writes for removing a Service. They free the Service's cluster
+    /// IPs and node ports.
+    ///
+    /// The writes may also delete the Service's Endpoints object. If the Service has no selector, a
+    /// user wrote that object, and a later Service with the same name would inherit it. So it is
+    /// deleted, unless it has finalizers. If the Service has a selector, a controller deletes its
+    /// Endpoints.
+    fn plan_removal(&self, snapshot: &Snapshot, service: &Value) -> AllocationPlan {
+        let mut plan = Self::plan_freeing_ips_and_ports(service);
+        let namespace = object::meta(service, "namespace");
+        let name = object::meta(service, "name");
+        if service["spec"]["selector"].as_object().is_none_or(|labels| labels.is_empty())
+            && let Some(entry) =
+                snapshot.get(&object_keys::object("", "endpoints", namespace, name))
+            && object::decode_entry(&entry)
+                .is_ok_and(|endpoints| endpoints["metadata"]["finalizers"][0].is_null())
+        {
+            plan.compares.push(Compare::Unchanged(entry.key.clone(), entry.modified));
+            plan.writes.push(Write::Delete(entry.key.clone()));
+        }
+        plan
+    }
+
+    /// Returns the writes that free the cluster IPs and node ports of a stored Service, if the
+    /// Service cannot be parsed.
+    ///
+    /// Each reserved IP or port has a key in the store, whose value is the Service's
+    /// `namespace/name`. This function finds all such keys with the value `owner`.
+    fn plan_release_by_owner(&self, snapshot: &Snapshot, owner: &str) -> AllocationPlan {
+        let owned_keys = [ADDRESS_KEY_PREFIX, PORT_KEY_PREFIX].into_iter().flat_map(|prefix| {
+            let range = KeyRange::prefix(prefix);
+            let belongs_to_owner = |entry: &&Arc<Entry>| entry.value == owner.as_bytes();
+            snapshot
+                .range(&range)
+                .filter(belongs_to_owner)
+                .map(|entry| entry.key.clone())
+                .collect::<Vec<_>>()
+        });
+        AllocationPlan { compares: Vec::new(), writes: owned_keys.map(Write::Delete).collect() }
+    }
+}
+
+impl ClusterIpAndNodePortAllocator {
+    /// Creates an allocator that takes cluster IPs from `networks` and node ports from `ports`.
+    /// There is one network for each IP family.
+    pub(crate) fn new(networks: Cidrs, ports: RangeInclusive<u16>) -> Self {
+        Self { networks, ports: PortRange::new(ports) }
+    }
+
+    /// Returns the writes that release the cluster IPs and node ports of a Service.
+    fn plan_freeing_ips_and_ports(service: &Value) -> AllocationPlan {
+        let writes =
+            allocation_keys(service).into_iter().map(|key| Write::Delete(Arc::from(key))).collect();
+        AllocationPlan { compares: Vec::new(), writes }
     }
 
     /// Fills in the Service's IP families, and one cluster IP for each family. `old_keys` contains
@@ -343,7 +324,7 @@ fn node_port(port: &Value) -> i64 {
 /// Completes the update of a Service before it is validated. If the update omits cluster IPs or
 /// node ports, they are copied from the old version. Also removes the fields that the Service's new
 /// type does not use.
-pub(crate) fn copy_ips_and_ports_from_old_service(service: &mut Value, old: &Value) {
+fn copy_ips_and_ports_from_old_service(service: &mut Value, old: &Value) {
     let old_type = string_at(old, "/spec/type").to_owned();
     let new_type = string_at(service, "/spec/type").to_owned();
     let new_type = if new_type.is_empty() { "ClusterIP".to_owned() } else { new_type };

@@ -38,9 +38,7 @@ async fn services_get_the_allocations_of_their_type() {
     ];
     for (name, spec, address, node_port, health) in cases {
         let mut service = service_with_spec(spec);
-        let plan = allocator()
-            .plan_ips_and_ports_for_new_service(&store.snapshot(), &mut service)
-            .unwrap();
+        let plan = allocator().plan_create(&store.snapshot(), &mut service).unwrap();
         assert_eq!(
             plan.writes.len(),
             [address, node_port, health].iter().filter(|b| **b).count(),
@@ -61,12 +59,9 @@ async fn taken_numbers_are_refused_until_released() {
     let store = Store::memory().await.unwrap();
     let spec = json!({"type": "NodePort", "clusterIP": "10.96.0.7", "ports": [{"port": 80, "nodePort": 30007}]});
     let mut first = service_with_spec(spec);
-    let plan =
-        allocator().plan_ips_and_ports_for_new_service(&store.snapshot(), &mut first).unwrap();
+    let plan = allocator().plan_create(&store.snapshot(), &mut first).unwrap();
     commit_plan(&store, plan).await;
-    let error = allocator()
-        .plan_ips_and_ports_for_new_service(&store.snapshot(), &mut first.clone())
-        .unwrap_err();
+    let error = allocator().plan_create(&store.snapshot(), &mut first.clone()).unwrap_err();
     assert_eq!(
         error.message,
         "Service \"s\" is invalid: [spec.clusterIPs: Invalid value: [\"10.96.0.7\"]: failed to allocate IP 10.96.0.7: \
@@ -74,22 +69,20 @@ async fn taken_numbers_are_refused_until_released() {
          allocated]"
     );
     commit_plan(&store, ClusterIpAndNodePortAllocator::plan_freeing_ips_and_ports(&first)).await;
-    assert!(allocator().plan_ips_and_ports_for_new_service(&store.snapshot(), &mut first).is_ok());
+    assert!(allocator().plan_create(&store.snapshot(), &mut first).is_ok());
 }
 
 #[tokio::test]
 async fn updates_keep_and_release_allocations() {
     let store = Store::memory().await.unwrap();
     let mut old = service_with_spec(json!({"type": "NodePort", "ports": [{"port": 80}]}));
-    let plan = allocator().plan_ips_and_ports_for_new_service(&store.snapshot(), &mut old).unwrap();
+    let plan = allocator().plan_create(&store.snapshot(), &mut old).unwrap();
     commit_plan(&store, plan).await;
 
     // An update that specifies neither a cluster IP nor a node port keeps both.
     let mut same = service_with_spec(json!({"type": "NodePort", "ports": [{"port": 80}]}));
     copy_ips_and_ports_from_old_service(&mut same, &old);
-    let plan = allocator()
-        .plan_ips_and_ports_for_updated_service(&store.snapshot(), &mut same, &old)
-        .unwrap();
+    let plan = allocator().plan_update(&store.snapshot(), &mut same, &old).unwrap();
     assert_eq!(plan, AllocationPlan::default());
     assert_eq!(same["spec"]["clusterIP"], old["spec"]["clusterIP"]);
 
@@ -98,18 +91,14 @@ async fn updates_keep_and_release_allocations() {
     plain["spec"]["type"] = json!("ClusterIP");
     copy_ips_and_ports_from_old_service(&mut plain, &old);
     assert!(plain.pointer("/spec/ports/0/nodePort").is_none());
-    let plan = allocator()
-        .plan_ips_and_ports_for_updated_service(&store.snapshot(), &mut plain, &old)
-        .unwrap();
+    let plan = allocator().plan_update(&store.snapshot(), &mut plain, &old).unwrap();
     assert_eq!((plan.compares.len(), plan.writes.len()), (0, 1));
 
     // Changing the type to ExternalName releases the cluster IP and the node port.
     let mut external = old.clone();
     external["spec"]["type"] = json!("ExternalName");
     copy_ips_and_ports_from_old_service(&mut external, &old);
-    let plan = allocator()
-        .plan_ips_and_ports_for_updated_service(&store.snapshot(), &mut external, &old)
-        .unwrap();
+    let plan = allocator().plan_update(&store.snapshot(), &mut external, &old).unwrap();
     assert_eq!(plan.writes.len(), 2);
     assert!(external.pointer("/spec/clusterIP").is_none());
 }
@@ -142,9 +131,7 @@ async fn node_ports_are_kept_by_port_name() {
         let old = ports(before);
         let mut new = ports(after);
         copy_ips_and_ports_from_old_service(&mut new, &old);
-        allocator()
-            .plan_ips_and_ports_for_updated_service(&store.snapshot(), &mut new, &old)
-            .unwrap();
+        allocator().plan_update(&store.snapshot(), &mut new, &old).unwrap();
         let given: Vec<i64> =
             new["spec"]["ports"].as_array().unwrap().iter().map(node_port).collect();
         for (index, number) in given.iter().enumerate() {
@@ -170,7 +157,7 @@ async fn two_protocols_of_a_port_share_a_node_port() {
     ];
     for (name, ports, same) in cases {
         let mut created = service_with_spec(json!({"type": "NodePort", "ports": ports}));
-        allocator().plan_ips_and_ports_for_new_service(&store.snapshot(), &mut created).unwrap();
+        allocator().plan_create(&store.snapshot(), &mut created).unwrap();
         let given = [0, 1].map(|index| node_port(&created["spec"]["ports"][index]));
         assert!(!given.contains(&0), "{name}");
         assert_eq!(given[0] == given[1], same, "{name}: {given:?}");
@@ -181,15 +168,13 @@ async fn two_protocols_of_a_port_share_a_node_port() {
 async fn release_finds_allocations_by_owner() {
     let store = Store::memory().await.unwrap();
     let mut created = service_with_spec(json!({"type": "NodePort", "ports": [{"port": 80}]}));
-    let plan =
-        allocator().plan_ips_and_ports_for_new_service(&store.snapshot(), &mut created).unwrap();
+    let plan = allocator().plan_create(&store.snapshot(), &mut created).unwrap();
     commit_plan(&store, plan).await;
     assert_eq!(
-        ClusterIpAndNodePortAllocator::plan_release_by_owner(&store.snapshot(), "n/other"),
+        allocator().plan_release_by_owner(&store.snapshot(), "n/other"),
         AllocationPlan::default()
     );
-    let mut released =
-        ClusterIpAndNodePortAllocator::plan_release_by_owner(&store.snapshot(), "n/s").writes;
+    let mut released = allocator().plan_release_by_owner(&store.snapshot(), "n/s").writes;
     let mut expected = ClusterIpAndNodePortAllocator::plan_freeing_ips_and_ports(&created).writes;
     for writes in [&mut released, &mut expected] {
         writes.sort_by_key(|write| format!("{write:?}"));
@@ -219,8 +204,7 @@ async fn dual_stack_is_allowed_as_preference_only() {
     for (mut spec, refused) in cases {
         spec["type"] = json!("ClusterIP");
         let mut service = service_with_spec(spec.clone());
-        let planned =
-            allocator().plan_ips_and_ports_for_new_service(&store.snapshot(), &mut service);
+        let planned = allocator().plan_create(&store.snapshot(), &mut service);
         let fields: Vec<String> = match &planned {
             Ok(_) => {
                 assert_eq!(service["spec"]["ipFamilyPolicy"], spec["ipFamilyPolicy"]);
@@ -287,7 +271,7 @@ async fn families_follow_the_policy_and_the_cluster() {
         spec["ipFamilyPolicy"] = json!(policy);
         let mut created = service_with_spec(spec.clone());
         let allocator = ClusterIpAndNodePortAllocator::new(cluster.parse().unwrap(), 30000..=32767);
-        let planned = allocator.plan_ips_and_ports_for_new_service(&store.snapshot(), &mut created);
+        let planned = allocator.plan_create(&store.snapshot(), &mut created);
         assert_eq!(families_or_error_fields(&planned, &created), expected, "{cluster} {spec}");
         if let Ok(plan) = planned {
             assert_eq!(plan.writes.len(), expected.split(' ').count(), "{cluster} {spec}");
@@ -301,11 +285,7 @@ async fn the_policy_adds_and_removes_the_second_address() {
     let allocator =
         ClusterIpAndNodePortAllocator::new(DUAL_STACK_CIDRS.parse().unwrap(), 30000..=32767);
     let mut old = service_with_spec(json!({"clusterIP": "10.96.0.7"}));
-    commit_plan(
-        &store,
-        allocator.plan_ips_and_ports_for_new_service(&store.snapshot(), &mut old).unwrap(),
-    )
-    .await;
+    commit_plan(&store, allocator.plan_create(&store.snapshot(), &mut old).unwrap()).await;
     // Each step lists an update, its expected outcome, and the number of allocations afterwards.
     let steps = [
         (json!({"ipFamilyPolicy": "PreferDualStack"}), "IPv4 IPv6", 2),
@@ -317,17 +297,14 @@ async fn the_policy_adds_and_removes_the_second_address() {
     for (spec, expected, allocations) in steps {
         let mut new = service_with_spec(spec.clone());
         copy_ips_and_ports_from_old_service(&mut new, &old);
-        let planned =
-            allocator.plan_ips_and_ports_for_updated_service(&store.snapshot(), &mut new, &old);
+        let planned = allocator.plan_update(&store.snapshot(), &mut new, &old);
         assert_eq!(families_or_error_fields(&planned, &new), expected, "{spec}");
         if let Ok(plan) = planned {
             commit_plan(&store, plan).await;
             old = new;
         }
         assert_eq!(
-            ClusterIpAndNodePortAllocator::plan_release_by_owner(&store.snapshot(), "n/s")
-                .writes
-                .len(),
+            allocator.plan_release_by_owner(&store.snapshot(), "n/s").writes.len(),
             allocations
         );
         assert_eq!(old["spec"]["clusterIP"], "10.96.0.7");
@@ -363,11 +340,11 @@ async fn a_small_port_range_limits_only_new_ports() {
     let mut old = service_with_spec(
         json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"port": 80}]}),
     );
-    let planned = small.plan_ips_and_ports_for_new_service(&snapshot, &mut old.clone());
+    let planned = small.plan_create(&snapshot, &mut old.clone());
     assert_eq!(families_or_error_fields(&planned, &old), "spec.healthCheckNodePort");
-    allocator().plan_ips_and_ports_for_new_service(&snapshot, &mut old).unwrap();
+    allocator().plan_create(&snapshot, &mut old).unwrap();
     assert_eq!(
-        small.plan_ips_and_ports_for_updated_service(&snapshot, &mut old.clone(), &old).unwrap(),
+        small.plan_update(&snapshot, &mut old.clone(), &old).unwrap(),
         AllocationPlan::default()
     );
 }

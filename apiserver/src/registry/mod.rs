@@ -39,7 +39,7 @@ use skiff_store::{Snapshot, Store};
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::{Attributes, Chain, Operation, Recorder};
-use crate::allocate::ClusterIpAndNodePortAllocator;
+use crate::allocate::{Allocator, ClusterIpAndNodePortAllocator};
 use crate::authn::Authenticator;
 use crate::authz::Authorizer;
 use crate::error::ApiError;
@@ -107,7 +107,7 @@ pub(crate) struct ObjectRegistry {
     /// All kinds that the API server currently serves, both built-in and custom.
     pub(crate) kinds: Arc<KindRegistry>,
     /// Assigns cluster IPs and node ports to Services.
-    pub(crate) allocator: ClusterIpAndNodePortAllocator,
+    pub(crate) service_allocator: ClusterIpAndNodePortAllocator,
     /// Caches the values of object fields, so that watches can evaluate field selectors quickly.
     pub(crate) field_cache: field_cache::FieldCache,
     /// Records when each recent revision was written, and by which request. `skiffctl trace` shows
@@ -303,6 +303,14 @@ impl ObjectRegistry {
             "delete" => Box::pin(self.delete(&call, body)).await,
             "deletecollection" => Box::pin(self.delete_collection(&call, body)).await,
             _ => Err(ApiError::method_not_allowed()),
+        }
+    }
+
+    /// Returns the allocator of a kind, if its objects reserve values such as IP addresses.
+    fn allocator_of(&self, resource: &Resource) -> Option<&dyn Allocator> {
+        match (resource.group, resource.plural) {
+            ("", "services") => Some(&self.service_allocator),
+            _ => None,
         }
     }
 

@@ -66,7 +66,7 @@ pub(super) fn build_registry(
         admission: Chain::new(objects, roles, Arc::clone(&services))
             .with_optional_plugins(config, config.mode),
         service_client: services,
-        allocator: ClusterIpAndNodePortAllocator::new(
+        service_allocator: ClusterIpAndNodePortAllocator::new(
             config.service_cidr,
             config.node_port_range.clone(),
         ),

@@ -27,7 +27,6 @@ use skiff_api::validation::meta::finalizer_warnings;
 use skiff_store::Revision;
 
 use crate::admission::{Attributes, Operation, cel_policy};
-use crate::allocate::ClusterIpAndNodePortAllocator;
 use crate::error::ApiError;
 use crate::extensions::crds;
 use crate::registry::{ObjectRegistry, ResourceCall, WriteReply, body, managed};
@@ -122,13 +121,12 @@ impl ObjectRegistry {
         resource_version_check?;
         cel_policy::add_type_check_status(&self.kinds, call.stored, &mut object);
         let attributes = self.admission_attributes(call, &info, Operation::Create, None);
-        if ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored) {
-            // A Service must get its cluster IPs and node ports before validating admission runs.
-            // So `create_service` takes over here: it allocates them, runs admission and stores the
-            // Service.
+        if self.allocator_of(call.stored).is_some() {
+            // Objects of this kind reserve values such as IP addresses, and validating admission
+            // must see these values. So the remaining steps run together with the allocation.
             managed::set_managed_fields(&mut object, managers)?;
             let creation =
-                self.create_service(call, &attributes, object, name_prefix, start_revision);
+                self.allocate_and_commit(call, &attributes, object, name_prefix, start_revision);
             return Box::pin(creation).await;
         }
         self.run_validating_admission(&attributes, &object, start_revision).await?;

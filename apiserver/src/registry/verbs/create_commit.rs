@@ -15,7 +15,6 @@ use skiff_store::{Compare, Key, Revision, Snapshot, StoreError, Txn, Write};
 use super::create::{current_custom_kind, generated_name};
 use crate::admission::Attributes;
 use crate::admission::plugins::{namespace_lifecycle, resource_quota};
-use crate::allocate::ClusterIpAndNodePortAllocator;
 use crate::error::ApiError;
 use crate::extensions::crds;
 use crate::registry::{ObjectRegistry, ResourceCall, convert, first_written_value, key, managed};
@@ -91,12 +90,12 @@ impl ObjectRegistry {
         }
     }
 
-    /// Allocates the cluster IPs and node ports of a new Service, runs validating admission, and
-    /// commits the Service.
+    /// Allocates the values that a new object reserves, such as IP addresses. Then runs validating
+    /// admission, and commits the object.
     ///
-    /// Validating admission must see the allocated values. So if another Service takes one of these
+    /// Validating admission must see the allocated values. So if another object takes one of these
     /// values before the commit, all three steps run again.
-    pub(crate) async fn create_service(
+    pub(crate) async fn allocate_and_commit(
         &self,
         call: &ResourceCall,
         attributes: &Attributes<'_>,
@@ -106,22 +105,20 @@ impl ObjectRegistry {
     ) -> Result<Bytes, ApiError> {
         let mut attempts = 1;
         loop {
-            // Choose free addresses and ports for the Service, but do not reserve them yet. The
-            // reservations go into a transaction that is never committed. `commit_new_object` below
-            // makes the real reservations.
-            let allocated = self
-                .allocate_ips_and_ports_if_service(call, &requested, &mut Txn::default())
-                .await?;
-            let service = allocated.unwrap_or_else(|| requested.clone());
+            // Choose free values for the object, but do not reserve them yet. The reservations go
+            // into a transaction that is never committed. `commit_new_object` below makes the real
+            // reservations.
+            let allocated = self.allocate(call, &requested, &mut Txn::default()).await?;
+            let object = allocated.unwrap_or_else(|| requested.clone());
 
-            // Admission sees the Service without its `managedFields`.
-            let mut service_for_admission = service.clone();
-            managed::take_managed_fields(&mut service_for_admission);
-            self.run_validating_admission(attributes, &service_for_admission, start_revision)
+            // Admission sees the object without its `managedFields`.
+            let mut object_for_admission = object.clone();
+            managed::take_managed_fields(&mut object_for_admission);
+            self.run_validating_admission(attributes, &object_for_admission, start_revision)
                 .await?;
 
             // The error "Invalid" means that an address or a port has been taken in the meantime.
-            match self.commit_new_object(call, attributes, service, None, name_prefix.clone()).await
+            match self.commit_new_object(call, attributes, object, None, name_prefix.clone()).await
             {
                 Err(error) if error.reason == "Invalid" && attempts < MAX_ALLOCATION_ATTEMPTS => {
                     attempts += 1;
@@ -157,9 +154,9 @@ impl ObjectRegistry {
             txn.compares.push(convert::crd_unchanged_condition(kind));
         }
 
-        // Allocate: a Service reserves its cluster IPs and node ports.
-        let service = self.allocate_ips_and_ports_if_service(call, object, &mut txn).await?;
-        let final_object = service.as_ref().unwrap_or(object);
+        // Allocate: the objects of some kinds reserve values, such as IP addresses.
+        let allocated = self.allocate(call, object, &mut txn).await?;
+        let final_object = allocated.as_ref().unwrap_or(object);
 
         // ResourceQuotas come last, so that they count only objects that pass all other checks.
         let plan_quota = |snapshot: &Snapshot| {
@@ -222,29 +219,25 @@ impl ObjectRegistry {
         Ok(obstacle)
     }
 
-    /// If the object is a Service, chooses its cluster IPs and node ports, and reserves them in
-    /// `txn`.
+    /// Lets the kind's allocator choose the values of a new object, and reserves them in `txn`.
     ///
-    /// Returns a copy of the Service that contains these values. Returns `None` for all other
-    /// kinds.
-    async fn allocate_ips_and_ports_if_service(
+    /// Returns a copy of the object that contains these values. Returns `None` if the kind has no
+    /// allocator.
+    async fn allocate(
         &self,
         call: &ResourceCall,
         object: &Value,
         txn: &mut Txn,
     ) -> Result<Option<Value>, ApiError> {
-        if !ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored) {
-            return Ok(None);
-        }
+        let Some(allocator) = self.allocator_of(call.stored) else { return Ok(None) };
         let plan_allocation = |snapshot: &Snapshot| {
-            let mut service = object.clone();
-            let allocation =
-                self.allocator.plan_ips_and_ports_for_new_service(snapshot, &mut service)?;
-            Ok((allocation, service))
+            let mut allocated = object.clone();
+            let allocation = allocator.plan_create(snapshot, &mut allocated)?;
+            Ok((allocation, allocated))
         };
-        let (allocation, service) = self.plan_with_retry_on_latest(plan_allocation).await?;
+        let (allocation, allocated) = self.plan_with_retry_on_latest(plan_allocation).await?;
         allocation.add_to(txn);
-        Ok(Some(service))
+        Ok(Some(allocated))
     }
 
     /// Runs `plan` on this master's copy of the store. If `plan` fails, runs it again on the newest

@@ -24,7 +24,6 @@ use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 use super::read::ListPage;
 use super::update::{check_uid, is_namespace, is_ready_for_removal};
 use crate::admission::{Attributes, Operation};
-use crate::allocate::ClusterIpAndNodePortAllocator;
 use crate::error::ApiError;
 use crate::registry::{ObjectRegistry, ResourceCall, body, last_state, takeover, view};
 use crate::request::options::{DeleteOptions, PropagationPolicy};
@@ -201,9 +200,8 @@ impl ObjectRegistry {
             }
             DeletionPlan::Remove => {
                 txn.writes.push(Write::Delete(key.clone()));
-                if ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored) {
-                    ClusterIpAndNodePortAllocator::plan_service_removal(snapshot, &old)
-                        .add_to(&mut txn);
+                if let Some(allocator) = self.allocator_of(call.stored) {
+                    allocator.plan_removal(snapshot, &old).add_to(&mut txn);
                 }
             }
             DeletionPlan::Mark(mut marked) => {
@@ -258,15 +256,9 @@ impl ObjectRegistry {
         }
         let mut txn = Txn::default().when(Compare::Unchanged(entry.key.clone(), entry.modified));
         txn.writes.push(Write::Delete(entry.key.clone()));
-        if ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored) {
+        if let Some(allocator) = self.allocator_of(call.stored) {
             let owner = format!("{}/{name}", call.info.namespace);
-            txn.writes.extend(
-                ClusterIpAndNodePortAllocator::plan_release_by_owner(
-                    &self.store.snapshot(),
-                    &owner,
-                )
-                .writes,
-            );
+            allocator.plan_release_by_owner(&self.store.snapshot(), &owner).add_to(&mut txn);
         }
         tracing::warn!(key = %entry.key, "deleting an object that cannot be read");
         Ok(match self.commit(call, txn).await {

@@ -19,9 +19,7 @@ use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 use super::create::{set_namespace, warn_of_finalizers};
 use crate::admission::plugins::resource_quota;
 use crate::admission::{self, Operation, cel_policy};
-use crate::allocate::{
-    AllocationPlan, ClusterIpAndNodePortAllocator, copy_ips_and_ports_from_old_service,
-};
+use crate::allocate::AllocationPlan;
 use crate::authz::Attributes;
 use crate::error::{ApiError, invalid_field};
 use crate::extensions::crds;
@@ -236,9 +234,9 @@ impl ObjectRegistry {
             metadata.insert(field.into(), object::meta(old, field).into());
         }
         if part == Part::Main
-            && ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored)
+            && let Some(allocator) = self.allocator_of(call.stored)
         {
-            copy_ips_and_ports_from_old_service(new, old);
+            allocator.carry_over(new, old);
         }
         if let Some(kind) = behaviour.custom().filter(|_| managed::is_server_side_apply(call)) {
             kind.default_applied(new);
@@ -281,8 +279,8 @@ impl ObjectRegistry {
         Ok(())
     }
 
-    /// Plans which cluster IPs and node ports the update of a Service allocates and releases. The
-    /// plan is empty for other kinds.
+    /// Plans which values, such as IP addresses, an update reserves and releases. The plan is empty
+    /// if the kind has no allocator.
     fn plan_allocations(
         &self,
         call: &ResourceCall,
@@ -290,13 +288,13 @@ impl ObjectRegistry {
         new: &mut Value,
         old: &Value,
     ) -> Result<AllocationPlan, ApiError> {
-        if !ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored) {
-            Ok(AllocationPlan::default())
-        } else if is_ready_for_removal(call.stored, new) {
-            Ok(ClusterIpAndNodePortAllocator::plan_service_removal(snapshot, old))
-        } else {
-            self.allocator.plan_ips_and_ports_for_updated_service(snapshot, new, old)
+        let Some(allocator) = self.allocator_of(call.stored) else {
+            return Ok(AllocationPlan::default());
+        };
+        if is_ready_for_removal(call.stored, new) {
+            return Ok(allocator.plan_removal(snapshot, old));
         }
+        allocator.plan_update(snapshot, new, old)
     }
 
     /// Adds the write of the updated object to `txn`, and commits the transaction. If the update
