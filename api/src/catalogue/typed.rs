@@ -2,7 +2,8 @@
 //! `k8s-openapi` with a few hook functions.
 //!
 //! Callers pass objects as JSON values. The hooks receive the objects as the Rust type `T`, so that
-//! the compiler checks the field names.
+//! the compiler checks the field names. Each step of a write decodes the object again, because the
+//! API server and admission edit the JSON between the steps.
 
 use std::marker::PhantomData;
 
@@ -26,6 +27,11 @@ use crate::validation::{self, MetaRules, names, ratchet};
 /// A function that validates an update. Its arguments are the new object, the old object, and the
 /// part of the object that the request writes.
 pub type ValidateUpdate<T> = fn(&T, &T, Part) -> Vec<FieldError>;
+
+/// A function that can decide about an update without the kind's usual validation. It has the same
+/// arguments as [`ValidateUpdate`], but gets the objects as JSON. It returns the errors, or `None`
+/// if the usual validation must run.
+type PrecheckUpdate = fn(&Value, &Value, Part) -> Option<Vec<FieldError>>;
 
 /// The validation rules that are specific to one kind. The common rules for `metadata` are checked
 /// first.
@@ -74,6 +80,9 @@ pub struct Typed<T> {
     /// The function that validates an update. Its arguments are the new object, the old object, and
     /// a [`Part`]. The part says whether the request writes the main resource or a subresource.
     pub validate_update: Option<ValidateUpdate<T>>,
+    /// The hook that runs before `validate_update`, and can replace it. Unlike `validate_update`,
+    /// it can reject an update that changes nothing, and it need not decode the whole object.
+    pub precheck_update: Option<PrecheckUpdate>,
     /// The hook that sets those fields of a new object that depend on other fields, such as the
     /// name and the UID.
     pub prepare: Option<fn(&mut T)>,
@@ -98,6 +107,7 @@ impl<T> Typed<T> {
         default: None,
         validate: None,
         validate_update: None,
+        precheck_update: None,
         prepare: None,
         status: None,
         rules: Rules::PLAIN,
@@ -174,21 +184,14 @@ where
     }
 
     fn validate_update(&self, object: &Value, old: &Value, part: Part) -> Vec<FieldError> {
-        // For a binding, only the metadata needs validation, because the annotations are the only
-        // part that comes from the client.
-        let validate = self.validate_update.filter(|_| part != Part::Other("binding"));
-        let Some(validate) = validate else { return validate_metadata_update(object, old) };
-        // Some pods cannot be resized at all. Check this first, because the rules below accept an
-        // update that changes nothing. A resize of such a pod often looks like that, because the
-        // changes that `resize` must not make have already been reverted.
-        if part == Part::Other("resize")
-            && let Ok(pod) = decode_for_validation(old)
+        if let Some(precheck) = self.precheck_update
+            && let Some(errors) = precheck(object, old, part)
         {
-            let errors = crate::kinds::core::pod::errors_of_any_resize(&pod);
-            if !errors.is_empty() {
-                return errors;
-            }
+            return errors;
         }
+        let Some(validate) = self.validate_update else {
+            return validate_metadata_update(object, old);
+        };
         validate_update_with_rules(self, object, old, &|new, old| {
             Ok(validate(&decode_for_validation::<T>(new)?, &decode_for_validation::<T>(old)?, part))
         })

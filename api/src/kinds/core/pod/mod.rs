@@ -31,6 +31,7 @@ use serde_json::Value;
 use crate::catalogue::subresources::{
     PROXY_VERBS, STATUS_VERBS, STREAM_VERBS, new_subresource, status_subresource,
 };
+use crate::catalogue::typed::validate_metadata_update;
 use crate::catalogue::{InitialStatus, Part, Resource, Rules, Typed, Validate};
 use crate::field::{
     Errors, FieldError, Path, SPEC, fill_nonzero, json, list, or_default, set_default_if_none, text,
@@ -60,6 +61,7 @@ pub(crate) const ENTRY: Resource = Resource {
     behaviour: &Typed::<Pod> {
         default: Some(set_defaults),
         status: Some(initial_status),
+        precheck_update: Some(precheck_binding_or_resize),
         rules: Rules { initial_status: InitialStatus::Phase("Pending"), ..Rules::FULL },
         printer: &columns::PRINTER,
         selectable: SELECTABLE_FIELDS,
@@ -209,12 +211,23 @@ impl Validate for Pod {
     }
 }
 
-/// Returns the errors that every request to resize the stored `pod` gets. The list is empty if the
-/// pod can be resized.
-pub(crate) fn errors_of_any_resize(pod: &Pod) -> Vec<FieldError> {
-    let mut errors = Errors::new();
-    resize::validate_resizable(&mut errors, pod);
-    errors.into_vec()
+/// Decides about a binding, and about the resize of a pod that cannot be resized at all.
+fn precheck_binding_or_resize(new: &Value, old: &Value, part: Part) -> Option<Vec<FieldError>> {
+    match part {
+        // For a binding, only the metadata needs validation, because the annotations are the only
+        // part that comes from the client.
+        Part::Other("binding") => Some(validate_metadata_update(new, old)),
+        // The usual validation accepts an update that changes nothing. An impossible resize often
+        // looks like that, because the changes that `resize` must not make have already been
+        // reverted.
+        Part::Other("resize") => {
+            let pod = skiff_codec::decode::<Pod>(old).ok()?;
+            let mut errors = Errors::new();
+            resize::validate_resizable(&mut errors, &pod);
+            Some(errors.into_vec()).filter(|errors| !errors.is_empty())
+        }
+        Part::Main | Part::Status | Part::Other(_) => None,
+    }
 }
 
 /// Checks a new or updated pod. This applies the rules for pod templates, and also the rules that
