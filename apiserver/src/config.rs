@@ -106,10 +106,31 @@ pub enum ServerMode {
 /// An invalid configuration.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ConfigError {
-    /// A CIDR contains too few addresses, or the service CIDR and the cluster CIDR overlap or have
-    /// different IP families.
-    #[error("{0}")]
-    Cidr(String),
+    /// The service CIDR and the cluster CIDR have different IP families.
+    #[error(
+        "service CIDR {service} and cluster CIDR {cluster} must have the same IP families in the \
+         same order"
+    )]
+    FamiliesDiffer {
+        /// The address ranges for Services.
+        service: Cidrs,
+        /// The address ranges for pods.
+        cluster: Cidrs,
+    },
+    /// The service CIDR and the cluster CIDR of one IP family overlap.
+    #[error("service CIDR {service} and cluster CIDR {cluster} overlap")]
+    CidrsOverlap {
+        /// The address range for Services.
+        service: IpNet,
+        /// The address range for pods.
+        cluster: IpNet,
+    },
+    /// A service CIDR contains too few addresses.
+    #[error("service CIDR {0} is too small: it needs at least 16 addresses")]
+    ServiceCidrTooSmall(IpNet),
+    /// An IPv6 cluster CIDR contains too few addresses.
+    #[error("cluster CIDR {0} is too small: IPv6 needs at least a /112")]
+    ClusterCidrTooSmall(IpNet),
     /// The range of node ports is empty, or starts at a privileged port (below 1024).
     #[error(
         "node ports {0}-{1} are not a usable range: the first port must be at least 1024, and \
@@ -155,10 +176,7 @@ impl Config {
         let service = self.service_cidr;
         let cluster = self.cluster_cidr;
         if !service.families().eq(cluster.families()) {
-            return Err(ConfigError::Cidr(format!(
-                "service CIDR {service} and cluster CIDR {cluster} must have the same IP families \
-                 in the same order"
-            )));
+            return Err(ConfigError::FamiliesDiffer { service, cluster });
         }
         service.iter().zip(cluster.iter()).try_for_each(validate_cidr_pair)?;
         let first = *self.node_port_range.start();
@@ -187,19 +205,13 @@ impl Config {
 /// overlap.
 fn validate_cidr_pair((service, cluster): (IpNet, IpNet)) -> Result<(), ConfigError> {
     if service.max_prefix_len() - service.prefix_len() < 4 {
-        return Err(ConfigError::Cidr(format!(
-            "service CIDR {service} is too small: it needs at least 16 addresses"
-        )));
+        return Err(ConfigError::ServiceCidrTooSmall(service));
     }
     if service.contains(&cluster) || cluster.contains(&service) {
-        return Err(ConfigError::Cidr(format!(
-            "service CIDR {service} and cluster CIDR {cluster} overlap"
-        )));
+        return Err(ConfigError::CidrsOverlap { service, cluster });
     }
     if cluster.prefix_len() > 112 {
-        return Err(ConfigError::Cidr(format!(
-            "cluster CIDR {cluster} is too small: IPv6 needs at least a /112"
-        )));
+        return Err(ConfigError::ClusterCidrTooSmall(cluster));
     }
     Ok(())
 }

@@ -129,7 +129,7 @@ pub fn render(
         "current-context": context,
         "preferences": {},
     });
-    Ok(skiff_text::yaml::write_config(&config)?)
+    Ok(skiff_text::yaml::write(&config)?)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 use k8s_openapi::api::{authentication::v1::TokenRequest, autoscaling::v1::Scale};
 use k8s_openapi::api::{core::v1::Binding, policy::v1::Eviction};
 use serde_json::Value;
-use skiff_api::catalogue::{Behaviour, Resource, Typed};
+use skiff_api::catalogue::{Behaviour, DecodeError, Resource, Typed};
 use skiff_api::shape::Struct;
 use skiff_api::untyped::Place as _;
 
@@ -57,6 +57,16 @@ pub(super) const TOKEN_REQUEST: BodyType = BodyType::Subresource {
     behaviour: &Typed::<TokenRequest>::PLAIN,
 };
 
+/// The reason why the fields of an object do not fit its type.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidFields {
+    /// A Secret or ConfigMap contains plain text where base64 is required.
+    #[error("illegal base64 data in {field}[{key:?}]; encode it, or move it to {plain_text_field}")]
+    PlainText { field: &'static str, key: String, plain_text_field: &'static str },
+    #[error(transparent)]
+    Other(#[from] DecodeError),
+}
+
 impl ObjectRegistry {
     /// Decodes a request body that must have the kind of the resource in the request's path.
     pub(super) fn decode_body(
@@ -100,7 +110,8 @@ impl BodyType {
         let body::ParsedBody { value: mut object, source } =
             body::parse_with_reader(&call.headers, bytes, reader)?;
         self.check_and_set_type(&mut object)?;
-        let unknown = self.decode(&mut object).map_err(|why| self.decoding_error(&why))?;
+        let unknown =
+            self.decode(&mut object).map_err(|why| self.decoding_error(&why.to_string()))?;
         let validation = call.options.field_validation.0;
         body::apply_field_validation(validation, || source.find_field_problems(&unknown), warnings)
             .map_err(|why| self.decoding_error(&format!("strict decoding error: {why}")))?;
@@ -112,12 +123,12 @@ impl BodyType {
 
     /// Checks the fields of `object` against this body type. Rewrites the object in its stored form
     /// and its stored API version. Returns the paths of the object's unknown fields.
-    pub(super) fn decode(self, object: &mut Value) -> Result<Vec<String>, String> {
+    pub(super) fn decode(self, object: &mut Value) -> Result<Vec<String>, InvalidFields> {
         let managed_fields = managed::take_managed_fields(object);
         let unknown = match self {
             Self::Resource(resource) => resource
                 .decode(object)
-                .map_err(|why| invalid_base64_message(resource, object).unwrap_or(why))?,
+                .map_err(|error| find_plain_text(resource, object).unwrap_or(error.into()))?,
             Self::Subresource { behaviour, .. } => {
                 self.set_api_version_and_kind(object);
                 behaviour.normalize(object)?
@@ -196,9 +207,8 @@ impl BodyType {
     }
 }
 
-/// Returns an error message if a Secret or ConfigMap contains plain text where base64 is required.
-/// The message names the key of that value.
-fn invalid_base64_message(resource: &Resource, object: &Value) -> Option<String> {
+/// Returns an error if a Secret or ConfigMap contains plain text where base64 is required.
+fn find_plain_text(resource: &Resource, object: &Value) -> Option<InvalidFields> {
     let (field, plain_text_field) = match (resource.group, resource.kind) {
         ("", "Secret") => ("data", "stringData"),
         ("", "ConfigMap") => ("binaryData", "data"),
@@ -206,9 +216,7 @@ fn invalid_base64_message(resource: &Resource, object: &Value) -> Option<String>
     };
     let is_plain = |value: &Value| value.is_string() && skiff_text::json::bytes(value).is_none();
     let (key, _) = object[field].as_object()?.iter().find(|(_, value)| is_plain(value))?;
-    Some(format!(
-        "illegal base64 data in {field}[{key:?}]; encode it, or move it to {plain_text_field}"
-    ))
+    Some(InvalidFields::PlainText { field, key: key.clone(), plain_text_field })
 }
 
 /// Checks that the object's name equals the name in the request's path.

@@ -2,6 +2,7 @@
 //! directly to a host.
 
 use std::future::Future;
+use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -35,8 +36,23 @@ const MAX_ENDPOINT_ATTEMPTS: usize = 3;
 /// text says which step has failed, such as finding an endpoint, reaching the pod or the TLS
 /// handshake.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct ConnectError(String);
+pub(super) enum ConnectError {
+    #[error("service {0:?} not found")]
+    NoService(String),
+    #[error("no service port {port} found for service {service:?}")]
+    NoPort { service: String, port: u16 },
+    #[error("no endpoints available for service {0:?}")]
+    NoEndpoints(String),
+    /// No endpoint of a Service has accepted the connection. The list describes each attempt.
+    #[error("{}", .0.join("; "))]
+    Endpoints(Vec<String>),
+    #[error("dial tcp {host}:{port}: {}", describe_dial_failure(.error))]
+    Host { host: String, port: u16, error: io::Error },
+    #[error("{}", trust::describe_handshake_failure(.0))]
+    Handshake(io::Error),
+    #[error("net/http: TLS handshake timeout")]
+    HandshakeTimeout,
+}
 
 /// Opens connections to Services and hosts. It finds the endpoints of a Service, and connects to
 /// them through the agents of their nodes.
@@ -52,8 +68,7 @@ impl Dialer {
             ServerAddress::Host { host, port } => dial_host(host, *port).await,
             ServerAddress::Service { namespace, name, port } => {
                 let service = self.objects.get("", "services", namespace, name);
-                let service =
-                    service.ok_or_else(|| ConnectError(format!("service {name:?} not found")))?;
+                let service = service.ok_or_else(|| ConnectError::NoService(name.clone()))?;
                 if service["spec"]["type"] == "ExternalName" {
                     let host = text(&service["spec"]["externalName"]);
                     return dial_host(host, *port).await;
@@ -75,13 +90,13 @@ impl Dialer {
         let name = text(&service["metadata"]["name"]);
         let ports = service["spec"]["ports"].as_array().into_iter().flatten();
         if !ports.into_iter().any(|service_port| service_port["port"] == port) {
-            return Err(ConnectError(format!("no service port {port} found for service {name:?}")));
+            return Err(ConnectError::NoPort { service: name.to_owned(), port });
         }
         let slices = self.objects.list("discovery.k8s.io", "endpointslices", namespace);
         let mut targets = service_targets(&slices, service, Some(&port.to_string()));
         targets.retain(|target| is_proxyable(target.address.ip()));
         if targets.is_empty() {
-            return Err(ConnectError(format!("no endpoints available for service {name:?}")));
+            return Err(ConnectError::NoEndpoints(name.to_owned()));
         }
         targets.shuffle(&mut rand::rng());
         targets.sort_by_key(|target| !self.is_local_endpoint(target));
@@ -125,21 +140,25 @@ impl Dialer {
                 None => format!("dial tcp {address}: {why}"),
             });
         }
-        Err(ConnectError(failures.join("; ")))
+        Err(ConnectError::Endpoints(failures))
     }
 }
 
 async fn dial_host(host: &str, port: u16) -> Result<Box<dyn Stream>, ConnectError> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let failed = |why: String| ConnectError(format!("dial tcp {host}:{port}: {why}"));
+    let failed = |error| ConnectError::Host { host: host.to_owned(), port, error };
     match timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await {
         Ok(Ok(stream)) => {
-            stream.set_nodelay(true).map_err(|error| failed(error.to_string()))?;
+            stream.set_nodelay(true).map_err(failed)?;
             Ok(Box::new(stream))
         }
-        Ok(Err(error)) => Err(failed(with_go_wording(&error.to_string()))),
-        Err(_) => Err(failed("timed out".to_owned())),
+        Ok(Err(error)) => Err(failed(error)),
+        Err(_) => Err(failed(io::ErrorKind::TimedOut.into())),
     }
+}
+
+fn describe_dial_failure(error: &io::Error) -> String {
+    with_go_wording(&error.to_string())
 }
 
 /// Replaces the operating system's text for a refused connection with the text of Go's clients.
@@ -187,8 +206,8 @@ impl tower::Service<Uri> for Connector {
             let stream = dialer.dial(&address).await?;
             match timeout(CONNECT_TIMEOUT, skiff_http::connect_tls(tls, name, stream)).await {
                 Ok(Ok(stream)) => Ok(TlsConnection::new(stream)),
-                Ok(Err(error)) => Err(ConnectError(trust::describe_handshake_failure(&error))),
-                Err(_) => Err(ConnectError("net/http: TLS handshake timeout".to_owned())),
+                Ok(Err(error)) => Err(ConnectError::Handshake(error)),
+                Err(_) => Err(ConnectError::HandshakeTimeout),
             }
         })
     }

@@ -29,7 +29,7 @@ use crate::error::{ApiError, ErrorResponseFromApiServer};
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 use event::AuditEvent;
-use policy::{Level, Policy, Stage};
+use policy::{Level, Policy, PolicyError, Stage};
 
 /// The HTTP header with a request's audit ID. If the client sends no ID, the server generates one.
 const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
@@ -54,8 +54,8 @@ pub enum AuditError {
     Policy {
         /// The path of the policy file.
         path: PathBuf,
-        /// A description of what is wrong with the policy.
-        why: String,
+        /// What is wrong with the policy.
+        why: PolicyError,
     },
     /// The log file cannot be opened for writing.
     #[error("cannot open the audit log {path}")]
@@ -80,8 +80,8 @@ impl AuditLog {
         let read_error = |source| AuditError::Read { path: policy.to_owned(), source };
         let bytes = std::fs::read(policy).map_err(read_error)?;
         let policy_error = |why| AuditError::Policy { path: policy.to_owned(), why };
-        let text =
-            skiff_text::yaml::decode(&bytes).map_err(|error| policy_error(error.to_string()))?;
+        let text = skiff_text::yaml::decode(&bytes)
+            .map_err(|error| policy_error(PolicyError::Yaml(error)))?;
         let parsed = Policy::parse(&text).map_err(policy_error)?;
         let sink: Box<dyn std::io::Write + Send> = if log == Path::new("-") {
             Box::new(std::io::stdout())

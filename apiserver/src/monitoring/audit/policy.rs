@@ -119,27 +119,44 @@ pub struct Decision {
     pub omit_managed_fields: bool,
 }
 
+/// The reason why the text of an audit policy cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum PolicyError {
+    /// The text is not YAML, or has an unknown field or a field of the wrong type.
+    #[error(transparent)]
+    Yaml(#[from] skiff_text::yaml::Error),
+    /// The text describes another kind of object.
+    #[error("the file contains a {kind} of {api_version}, not a Policy of audit.k8s.io/v1")]
+    OtherKind {
+        /// The `kind` in the text.
+        kind: String,
+        /// The `apiVersion` in the text.
+        api_version: String,
+    },
+    /// The list of rules is empty.
+    #[error("the policy has no rules")]
+    NoRules,
+    /// The rule with this index selects both resources and non-resource URLs.
+    #[error("rule {0} cannot apply to both resources and non-resource URLs")]
+    MixedRule(usize),
+}
+
 impl Policy {
     /// Reads and validates a policy.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let policy =
-            skiff_text::yaml::read_settings(text).and_then(|file| Self::deserialize(&file));
-        let policy = policy.map_err(|err| err.to_string())?;
+    pub fn parse(text: &str) -> Result<Self, PolicyError> {
+        let file = skiff_text::yaml::read_settings(text)?;
+        let policy = Self::deserialize(&file)?;
         if policy.api_version != "audit.k8s.io/v1" || policy.kind != "Policy" {
-            return Err(format!(
-                "the file contains a {} of {}, not a Policy of audit.k8s.io/v1",
-                policy.kind, policy.api_version
-            ));
+            let Self { kind, api_version, .. } = policy;
+            return Err(PolicyError::OtherKind { kind, api_version });
         }
         if policy.rules.is_empty() {
-            return Err("the policy has no rules".to_owned());
+            return Err(PolicyError::NoRules);
         }
         for (index, rule) in policy.rules.iter().enumerate() {
             let applies_to_resources = !rule.resources.is_empty() || !rule.namespaces.is_empty();
             if applies_to_resources && !rule.non_resource_urls.is_empty() {
-                return Err(format!(
-                    "rule {index} cannot apply to both resources and non-resource URLs"
-                ));
+                return Err(PolicyError::MixedRule(index));
             }
         }
         Ok(policy)

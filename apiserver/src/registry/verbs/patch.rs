@@ -124,7 +124,7 @@ impl PatchRequest {
                 .check_and_set_type(&mut new)
                 .map_err(|error| invalid(error.message))?,
         }
-        let unknown = self.body_type.decode(&mut new).map_err(invalid)?;
+        let unknown = self.body_type.decode(&mut new).map_err(|why| invalid(why.to_string()))?;
         let unknown = unknown.iter().map(|path| unknown_field(path));
         let of_fields = self.problems.iter().cloned().chain(unknown).collect();
         // This function runs again after a conflict, so discard the warnings of the previous
