@@ -34,6 +34,13 @@ pub type Answer = Pin<Box<dyn Future<Output = Option<Explanation>> + Send>>;
 /// A function that asks a scheduler to explain its decision about a pod.
 pub type Explain = Arc<dyn Fn(Pod) -> Answer + Send + Sync>;
 
+/// What a master does with a request for an explanation if the master runs no scheduler.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfNoScheduler {
+    ForwardToLeader,
+    Fail,
+}
+
 /// Gets explanations of scheduling decisions from the scheduler, which runs on this master or on
 /// the leader.
 pub(crate) struct SchedulingExplainer {
@@ -69,20 +76,23 @@ impl SchedulingExplainer {
             return Err(ApiError::method_not_allowed());
         }
         // A request from another master has already been forwarded once.
-        let may_forward = user.name != PEER_USER;
+        let if_no_scheduler = if user.name == PEER_USER {
+            IfNoScheduler::Fail
+        } else {
+            IfNoScheduler::ForwardToLeader
+        };
         let explanation =
-            self.explain_pod(registry, &info.namespace, &info.name, may_forward).await?;
+            self.explain_pod(registry, &info.namespace, &info.name, if_no_scheduler).await?;
         ok_json_response(&explanation)
     }
 
-    /// Asks this master's scheduler to explain its decision about a pod. If this master runs no
-    /// scheduler and `may_forward` is true, the request is forwarded to the leader.
+    /// Asks this master's scheduler to explain its decision about a pod.
     pub(crate) async fn explain_pod(
         &self,
         registry: &ObjectRegistry,
         namespace: &str,
         name: &str,
-        may_forward: bool,
+        if_no_scheduler: IfNoScheduler,
     ) -> Result<Explanation, ApiError> {
         let objects = &registry.admission.objects;
         let pod = objects
@@ -96,7 +106,7 @@ impl SchedulingExplainer {
             }
             // This master runs no scheduler, and may not forward the request. For example, the
             // leader has changed since another master forwarded the request here.
-            None if !may_forward => None,
+            None if if_no_scheduler == IfNoScheduler::Fail => None,
             None => Some(self.forward_to_leader(registry, namespace, name).await?),
         };
         explanation.ok_or_else(no_scheduler_error)

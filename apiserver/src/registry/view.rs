@@ -24,6 +24,13 @@ use crate::request::response::{
 use crate::request::{indent, pod_identity};
 use crate::stored::object;
 
+/// Whether a Table contains the definitions of its columns.
+#[derive(Clone, Copy)]
+pub(crate) enum TableColumns {
+    Included,
+    Omitted,
+}
+
 /// The API version and the format in which one response shows its objects.
 #[derive(Clone, Copy)]
 pub(crate) struct ResponseFormat {
@@ -94,13 +101,13 @@ impl ResponseFormat {
             );
             return Ok([head.as_bytes(), metadata, b"}"].concat().into());
         }
-        let value = self.object_value(object::decode(bytes)?, true);
+        let value = self.object_value(object::decode(bytes)?, TableColumns::Included);
         Ok(Bytes::from(value.to_string()))
     }
 
-    /// Converts one stored object to the version and form of this view. If the form is a Table, it
-    /// includes the column definitions only if `with_columns` is true.
-    pub(crate) fn object_value(&self, stored: Value, with_columns: bool) -> Value {
+    /// Converts one stored object to the version and form of this view. `columns` matters only
+    /// if the form is a Table.
+    pub(crate) fn object_value(&self, stored: Value, columns: TableColumns) -> Value {
         match self.form {
             Form::Object | Form::Discovery(_) => object::convert_to_version(self.resource, stored),
             Form::PodIdentity => pod_identity::identity_of_pod(&stored),
@@ -108,12 +115,7 @@ impl ResponseFormat {
             Form::Table(version) => {
                 let revision = object::meta(&stored, "resourceVersion").to_owned();
                 let rows = vec![self.table_row(stored, version)];
-                self.table_of_rows(
-                    version,
-                    json!({"resourceVersion": revision}),
-                    rows,
-                    with_columns,
-                )
+                self.table_of_rows(version, json!({"resourceVersion": revision}), rows, columns)
             }
         }
     }
@@ -131,16 +133,18 @@ impl ResponseFormat {
         }
     }
 
-    /// Builds a Table from `rows`. The Table includes the column definitions only if `with_columns`
-    /// is true.
+    /// Builds a Table from `rows`.
     pub(crate) fn table_of_rows(
         &self,
         version: &str,
         metadata: Value,
         rows: Vec<Value>,
-        with_columns: bool,
+        columns: TableColumns,
     ) -> Value {
-        let columns = if with_columns { self.stored.behaviour.columns() } else { Vec::new() };
+        let columns = match columns {
+            TableColumns::Included => self.stored.behaviour.columns(),
+            TableColumns::Omitted => Vec::new(),
+        };
         build_table(&columns, version, metadata, rows)
     }
 
@@ -183,7 +187,7 @@ impl ResponseFormat {
         let value = match self.form {
             Form::Table(version) => {
                 let rows = values.into_iter().map(|value| self.table_row(value, version)).collect();
-                self.table_of_rows(version, metadata, rows, true)
+                self.table_of_rows(version, metadata, rows, TableColumns::Included)
             }
             Form::PodIdentity => json!({
                 "kind": "PodIdentityList",
@@ -216,7 +220,7 @@ impl ResponseFormat {
         if self.is_compact_json() {
             return Ok(json_response(code, with_final_newline(&self.object_json(bytes)?)));
         }
-        let value = self.object_value(object::decode(bytes)?, true);
+        let value = self.object_value(object::decode(bytes)?, TableColumns::Included);
         encode_response(code, &value, self.encoding, self.indents_json)
     }
 }
@@ -289,7 +293,7 @@ fn join_into_list_response(
     if total <= LIST_CHUNK_BYTES {
         let mut out = BytesMut::with_capacity(total);
         out.extend_from_slice(head.as_bytes());
-        append_list_items(&mut out, &items, true);
+        append_list_items(&mut out, &items, 0);
         out.extend_from_slice(LIST_END);
         return json_response(StatusCode::OK, Body::from(out.freeze()));
     }
@@ -301,7 +305,6 @@ fn join_into_list_response(
             return None;
         }
         let mut out = BytesMut::with_capacity(LIST_CHUNK_BYTES + LIST_CHUNK_BYTES / 4);
-        let is_first_chunk = head.is_some();
         if let Some(head) = head.take() {
             out.extend_from_slice(head.as_bytes());
         }
@@ -311,7 +314,7 @@ fn join_into_list_response(
             size += items[next].len();
             next += 1;
         }
-        append_list_items(&mut out, &items[start..next], is_first_chunk);
+        append_list_items(&mut out, &items[start..next], start);
         if next == count {
             out.extend_from_slice(LIST_END);
             next += 1;
@@ -324,9 +327,10 @@ fn join_into_list_response(
     response
 }
 
-fn append_list_items(out: &mut BytesMut, items: &[Bytes], is_first_chunk: bool) {
+/// Appends `items` to a list, with commas. `earlier_items` is the number of items before them.
+fn append_list_items(out: &mut BytesMut, items: &[Bytes], earlier_items: usize) {
     for (index, item) in items.iter().enumerate() {
-        if index > 0 || !is_first_chunk {
+        if index > 0 || earlier_items > 0 {
             out.extend_from_slice(b",");
         }
         out.extend_from_slice(item);

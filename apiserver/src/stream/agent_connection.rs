@@ -246,12 +246,20 @@ pub(super) fn copy_upgrade_headers(headers: &HeaderMap) -> HeaderMap {
     copied
 }
 
+/// What the API server knows about the bytes in a tunnel.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Framing {
+    /// The bytes are WebSocket frames.
+    WebSocket,
+    /// The bytes are copied without being looked at.
+    Opaque,
+}
+
 /// Copies bytes between the client and the agent until one of them closes its connection.
-/// `is_framed` is true if the bytes are WebSocket frames.
 pub(super) async fn run_tunnel(
     client: hyper::upgrade::OnUpgrade,
     agent: hyper::upgrade::OnUpgrade,
-    is_framed: bool,
+    framing: Framing,
 ) {
     let (client, agent) = match tokio::try_join!(client, agent) {
         Ok(both) => both,
@@ -264,12 +272,12 @@ pub(super) async fn run_tunnel(
         }
     };
     let mut client: Box<dyn Stream> = Box::new(TokioIo::new(client));
-    if is_framed {
+    if framing == Framing::WebSocket {
         client = Box::new(skiff_http::websocket::Framed::new(client));
     }
     let mut agent = TokioIo::new(agent);
     skiff_client::tunnel(client, &mut agent, TUNNEL_BUFFER_BYTES).await;
-    if is_framed {
+    if framing == Framing::WebSocket {
         // The last bytes of an upload may still be in the socket to the agent. Keep the socket open
         // until the agent has read them and has closed the connection.
         let _ = tokio::time::timeout(UPLOAD_TIMEOUT, skiff_http::websocket::linger(agent)).await;

@@ -32,8 +32,8 @@ use tokio_util::sync::CancellationToken;
 use crate::error::{ApiError, internal};
 use crate::request::info::RequestInfo;
 use crate::stored::Objects;
-use agent_connection::Agent;
 pub(crate) use agent_connection::is_upgrade;
+use agent_connection::{Agent, Framing};
 pub(crate) use agent_pool::PolledLog;
 use agent_pool::{AgentPool, LogQueues};
 pub(crate) use kubelet::MayForwardPorts;
@@ -264,8 +264,9 @@ impl Streams {
             error.headers_mut().insert(http::header::CONNECTION, close);
             return Ok(error);
         }
-        let is_framed = skiff_http::websocket::is_websocket(response.headers());
-        Ok(self.spawn_relay(hyper::upgrade::on(&mut request), &mut response, is_framed))
+        let is_websocket = skiff_http::websocket::is_websocket(response.headers());
+        let framing = if is_websocket { Framing::WebSocket } else { Framing::Opaque };
+        Ok(self.spawn_relay(hyper::upgrade::on(&mut request), &mut response, framing))
     }
 
     /// Starts copying bytes between a client and the server that accepted the client's upgrade
@@ -275,14 +276,14 @@ impl Streams {
         client: hyper::upgrade::OnUpgrade,
         response: &mut Response<hyper::body::Incoming>,
     ) -> Response<Body> {
-        self.spawn_relay(client, response, false)
+        self.spawn_relay(client, response, Framing::Opaque)
     }
 
     fn spawn_relay(
         &self,
         client: hyper::upgrade::OnUpgrade,
         response: &mut Response<hyper::body::Incoming>,
-        is_framed: bool,
+        framing: Framing,
     ) -> Response<Body> {
         let server = hyper::upgrade::on(&mut *response);
         let closing = self.closing.clone();
@@ -290,7 +291,7 @@ impl Streams {
         tokio::spawn(guard(Work::Connection, name, async move {
             tokio::select! {
                 () = closing.cancelled() => {}
-                () = agent_connection::run_tunnel(client, server, is_framed) => {}
+                () = agent_connection::run_tunnel(client, server, framing) => {}
             }
         }));
         let mut client_response = Response::new(Body::empty());

@@ -16,10 +16,18 @@ use skiff_diagnosis::slow::{AGENTS, CONTROLLERS, ObjectName, SCHEDULER, diff, se
 use super::ComponentPauser;
 use super::queue::Outcome;
 use super::write::DelayedWrite;
+use crate::additions::scheduling::IfNoScheduler;
 use crate::error::{ApiError, internal};
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 use crate::stored::decode;
+
+/// Whether a delayed write is performed, or only tried.
+#[derive(Clone, Copy)]
+pub(crate) enum WriteMode {
+    DryRun,
+    Real,
+}
 
 /// The result of the dry run of an API write from a paused component. It decides whether the real
 /// write must wait for the user.
@@ -67,22 +75,22 @@ impl ComponentPauser {
 
     /// In slow motion, the user lets paused components perform their writes one by one. This method
     /// delays one API write until the user lets it run, and then returns the write's response.
-    /// `send(false)` performs the write, and `send(true)` performs a dry run.
+    /// The function `send` performs the write, or a dry run of it.
     pub(crate) async fn delay_write<F: Future<Output = Response<Body>>>(
         &self,
         part: &'static str,
         user: &UserInfo,
         info: &RequestInfo,
         body: &Bytes,
-        send: impl Fn(bool) -> F,
+        send: impl Fn(WriteMode) -> F,
     ) -> Result<Response<Body>, ApiError> {
         let write = DelayedWrite::new(part, user, info, body, self.objects());
         let mut changed = self.wait_for_store_change(write.affected_keys());
-        let step = match evaluate_dry_run(&write, send(true)).await? {
+        let step = match evaluate_dry_run(&write, send(WriteMode::DryRun)).await? {
             DryRunResult::NeedsStep(result) => {
                 write.describe_write_for_user(self.current_pass, &result)
             }
-            DryRunResult::Unchanged => return Ok(send(false).await),
+            DryRunResult::Unchanged => return Ok(send(WriteMode::Real).await),
             DryRunResult::Stale(response) => return Ok(response),
         };
         let becomes_stale = async {
@@ -90,7 +98,7 @@ impl ComponentPauser {
                 changed.await;
                 changed = self.wait_for_store_change(write.affected_keys());
                 if let Ok(DryRunResult::Stale(response)) =
-                    evaluate_dry_run(&write, send(true)).await
+                    evaluate_dry_run(&write, send(WriteMode::DryRun)).await
                 {
                     return response;
                 }
@@ -104,8 +112,8 @@ impl ComponentPauser {
             // to run it.
             response = becomes_stale, if part != AGENTS => return Ok(response),
         };
-        let Some(ticket) = ticket else { return Ok(send(false).await) };
-        let (response, outcome) = self.run_and_observe_write(&write, send(false)).await?;
+        let Some(ticket) = ticket else { return Ok(send(WriteMode::Real).await) };
+        let (response, outcome) = self.run_and_observe_write(&write, send(WriteMode::Real)).await?;
         // Report the write's result to the leading master. If this report fails, the user sees the
         // write as unfinished, although it has happened.
         let _ = self.run_on_leader::<()>("finish", json!(Outcome { ticket, ..outcome })).await;
@@ -153,8 +161,12 @@ impl ComponentPauser {
             }
         }
         if write.part == SCHEDULER && info.resource == "pods" && !write.is_preemption() {
-            let reasons =
-                self.scheduling.explain_pod(&self.registry, &info.namespace, &info.name, false);
+            let reasons = self.scheduling.explain_pod(
+                &self.registry,
+                &info.namespace,
+                &info.name,
+                IfNoScheduler::Fail,
+            );
             outcome.saw = seen::nodes(&reasons.await.unwrap_or_default());
         }
         Ok((response, outcome))

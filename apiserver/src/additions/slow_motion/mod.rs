@@ -35,6 +35,7 @@ use crate::request::info::RequestInfo;
 use crate::request::user::{NODES, UserInfo};
 use crate::stored::Objects;
 use crate::stored::object_keys;
+pub(crate) use gate::WriteMode;
 
 /// The namespace of the ConfigMap that records which components are paused for slow motion. It has
 /// one key for each paused group: the scheduler, the controllers or the agents.

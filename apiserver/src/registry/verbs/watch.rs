@@ -39,7 +39,7 @@ use crate::extensions::crds::{self, ServedKinds};
 use crate::registry::convert::ApiVersionConverter;
 use crate::registry::filter::SelectorFilter;
 use crate::registry::marks::RevisionRecorder;
-use crate::registry::view::ResponseFormat;
+use crate::registry::view::{ResponseFormat, TableColumns};
 use crate::registry::{ObjectRegistry, ResourceCall, key, last_state};
 use crate::request::negotiate::Form;
 use crate::request::options::{ResourceVersionMatch, invalid_list_options_error};
@@ -70,8 +70,10 @@ impl ObjectRegistry {
         let range = key::selected_range(call.stored, &call.info.namespace, &call.info.name);
         let timeout = watch_timeout(call);
 
-        let writer =
-            EventWriter { view: ResponseFormat::from_call(call), needs_table_columns: true };
+        let writer = EventWriter {
+            view: ResponseFormat::from_call(call),
+            table_columns: TableColumns::Included,
+        };
         let mut stream = WatchStream {
             writer,
             converter: call.converter.clone(),
@@ -413,7 +415,7 @@ impl WatchStream {
         if self.initial_events.entries.len() == 0
             && let Some(revision) = self.initial_events.end_revision.take()
         {
-            self.writer.write_bookmark(&mut chunk, revision, true);
+            self.writer.write_bookmark(&mut chunk, revision, BookmarkKind::EndOfInitialEvents);
             self.bookmarks.last_sent_revision = revision;
         }
 
@@ -494,10 +496,19 @@ impl WatchStream {
         }
 
         let mut chunk = BytesMut::new();
-        self.writer.write_bookmark(&mut chunk, revision, false);
+        self.writer.write_bookmark(&mut chunk, revision, BookmarkKind::Progress);
         self.bookmarks.last_sent_revision = revision;
         Some(chunk.freeze())
     }
+}
+
+/// What a `BOOKMARK` event tells the client.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BookmarkKind {
+    /// The client has received all changes up to the bookmark's revision.
+    Progress,
+    /// The client has received all objects that existed at the start of the watch.
+    EndOfInitialEvents,
 }
 
 /// Writes watch events in the format that the client requested, such as whole objects or Tables.
@@ -505,7 +516,7 @@ struct EventWriter {
     view: ResponseFormat,
     /// Whether the next Table must include the column definitions. They are no longer needed
     /// once the first object has been sent.
-    needs_table_columns: bool,
+    table_columns: TableColumns,
 }
 
 impl EventWriter {
@@ -515,8 +526,8 @@ impl EventWriter {
         let encoded = match self.view.form {
             Form::Table(_) => {
                 let Ok(object) = object::decode(stored) else { return };
-                let table = self.view.object_value(object, self.needs_table_columns);
-                self.needs_table_columns = false;
+                let table = self.view.object_value(object, self.table_columns);
+                self.table_columns = TableColumns::Omitted;
                 Ok(Bytes::from(table.to_string()))
             }
             _ => self.view.object_json(stored),
@@ -527,10 +538,10 @@ impl EventWriter {
     }
 
     /// Appends a `BOOKMARK` event for `revision` to `chunk`.
-    fn write_bookmark(&self, chunk: &mut BytesMut, revision: Revision, ends_initial_events: bool) {
+    fn write_bookmark(&self, chunk: &mut BytesMut, revision: Revision, kind: BookmarkKind) {
         let mut metadata =
             json!({"resourceVersion": revision.to_string(), "creationTimestamp": null});
-        if ends_initial_events {
+        if kind == BookmarkKind::EndOfInitialEvents {
             metadata.put(&["annotations"], json!({INITIAL_EVENTS_END: "true"}));
         }
 
@@ -538,7 +549,7 @@ impl EventWriter {
         let resource = self.view.resource;
         let object = match self.view.form {
             Form::Table(version) => {
-                self.view.table_of_rows(version, metadata, Vec::new(), self.needs_table_columns)
+                self.view.table_of_rows(version, metadata, Vec::new(), self.table_columns)
             }
             Form::PodIdentity => json!({
                 "kind": "PodIdentity",

@@ -21,6 +21,7 @@ use skiff_api::untyped::truthy;
 use skiff_diagnosis::slow::{Mode, PATH, Progress};
 
 use super::{ApiService, ServerState};
+use crate::additions::slow_motion::WriteMode;
 use crate::admission::Recorder;
 use crate::authz::Attributes;
 use crate::error::ApiError;
@@ -198,17 +199,18 @@ impl ServerState {
     ) -> Result<Response<Body>, ApiError> {
         // This closure performs the delayed write. It is first called as a dry run, to show the
         // user a preview, and later for the real write. The warnings of a dry run are discarded.
-        let send = |is_dry_run: bool| async move {
+        let send = |mode: WriteMode| async move {
             let work = async {
-                let parts =
-                    if is_dry_run { into_dry_run_request(parts.clone())? } else { parts.clone() };
-                let recorder = if is_dry_run { Arc::default() } else { Arc::clone(recorder) };
+                let (parts, recorder) = match mode {
+                    WriteMode::DryRun => (into_dry_run_request(parts.clone())?, Arc::default()),
+                    WriteMode::Real => (parts.clone(), Arc::clone(recorder)),
+                };
                 let body = Body::from(body.clone());
                 self.dispatch_request(info.clone(), user.clone(), parts, body, &recorder).await
             };
             self.with_timeout(work).await.unwrap_or_else(ApiError::into_response)
         };
-        let send = |is_dry_run| send(is_dry_run).boxed();
+        let send = |mode| send(mode).boxed();
 
         if let Some(slow_motion) = self.additions.slow_motion.get()
             && let Some(component) = self.paused_component_of_request(user, info, parts)
@@ -217,7 +219,7 @@ impl ServerState {
         }
 
         // The component that sent this write is no longer paused, so perform the write at once.
-        Ok(send(false).await)
+        Ok(send(WriteMode::Real).await)
     }
 }
 
