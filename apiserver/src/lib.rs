@@ -11,7 +11,8 @@
 //! 1. It reads the verb and the resource into a [`info::RequestInfo`].
 //! 2. It authenticates the sender, which results in a [`user::UserInfo`].
 //! 3. It authorizes the request.
-//! 4. It passes the request to the registry, which reads or writes the object.
+//! 4. It passes the request to the registry, which reads or writes the object. If the path refers
+//!    to no resource, as `/healthz` does, a router finds the handler instead.
 //!
 //! The registry has no separate handler for each kind. It takes the rules of each kind from the
 //! catalogue of kinds.
