@@ -149,8 +149,20 @@ pub fn apply(data: &[u8]) {
         if skiff_api::managed::check(config, shape).is_err() {
             return;
         }
-        let _ = managers.apply(&live, config, shape, &writer(manager), false);
-        if let Ok(object) = managers.apply(&live, config, shape, &writer(manager), true) {
+        let _ = managers.apply(
+            &live,
+            config,
+            shape,
+            &writer(manager),
+            skiff_api::managed::OnConflict::Fail,
+        );
+        if let Ok(object) = managers.apply(
+            &live,
+            config,
+            shape,
+            &writer(manager),
+            skiff_api::managed::OnConflict::Force,
+        ) {
             live = object;
         }
     }

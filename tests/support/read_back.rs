@@ -102,7 +102,8 @@ fn check_matches_kind(resource: &ApiResource, object: &mut Value) -> Result<(), 
         return Err(format!("it is a {} of {}", object["kind"], object["apiVersion"]));
     }
     let built_in = skiff_api::catalogue::find(&resource.group, &resource.version, &resource.plural);
-    let unknown = built_in.map_or(Ok(Vec::new()), |kind| kind.decode(object))?;
+    let unknown = built_in.map_or(Ok(Vec::new()), |kind| kind.decode(object));
+    let unknown = unknown.map_err(|error| error.to_string())?;
     if unknown.is_empty() { Ok(()) } else { Err(format!("it has the fields {unknown:?}")) }
 }
 

@@ -28,7 +28,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container, Namespace, Pod};
 use skiff_api::mesh::{self, CONDITION, LEAVING, MemberSelector};
 use skiff_api::pod::{condition, is_static, spec, uid};
-use skiff_client::{Api, Delays, Reflector, watch_with};
+use skiff_client::{Api, Delays, Reflector};
 use skiff_mesh_capture::{DIRECTORY, Hub, Scope};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -93,8 +93,11 @@ impl Mesh {
     pub(crate) async fn run(self: Arc<Self>, wake: impl Fn()) {
         self.needed.notified().await;
         let watch_namespaces = async {
-            let events =
-                watch_with(Api::all(self.client.clone()), Default::default(), Delays::ONE_SECOND);
+            let events = skiff_client::watch(
+                Api::all(self.client.clone()),
+                Default::default(),
+                Delays::ONE_SECOND,
+            );
             let mut namespaces = Reflector::over("namespaces", events);
             loop {
                 let change = namespaces.next().await;

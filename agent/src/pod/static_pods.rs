@@ -202,7 +202,7 @@ fn build_static_pod(mut pod: Value, node: &str, hash: &str) -> Result<Pod, Agent
     }
     let kind = catalogue::find("", "v1", "pods")
         .ok_or("the API catalogue does not contain the resource `pods`")?;
-    let unknown_fields = kind.decode(&mut pod)?;
+    let unknown_fields = kind.decode(&mut pod).map_err(AgentStepError::other)?;
     if let Some(field) = unknown_fields.first() {
         return Err(format!("unknown field {field:?}").into());
     }

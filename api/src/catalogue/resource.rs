@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use serde_json::Value;
 
-use super::{Behaviour, Typed, find};
+use super::{Behaviour, DecodeError, Typed, find};
 use crate::field::FieldError;
 use crate::warnings::Warn;
 
@@ -143,7 +143,7 @@ impl Resource {
 
     /// Converts a request body from this resource's API version to the stored version, and updates
     /// its `apiVersion`. Returns the paths of unknown fields.
-    pub fn decode(&'static self, object: &mut Value) -> Result<Vec<String>, String> {
+    pub fn decode(&'static self, object: &mut Value) -> Result<Vec<String>, DecodeError> {
         let Some(legacy) = self.legacy else { return self.behaviour.normalize(object) };
         let mut unknown =
             if legacy.own_type { self.behaviour.normalize(object)? } else { Vec::new() };

@@ -15,7 +15,7 @@ use serde_json::Value;
 use skiff_codec::{decode, encode, schemas};
 
 use super::prepare::{self, Rules};
-use super::{Behaviour, Column, FieldError, FieldReason, Part, strategy};
+use super::{Behaviour, Column, DecodeError, FieldError, FieldReason, Part, strategy};
 use crate::field::Errors;
 use crate::kinds::disabled;
 use crate::shape::{self, Shape, Struct};
@@ -134,7 +134,7 @@ impl<T> Behaviour for Typed<T>
 where
     T: k8s_openapi::Resource + Serialize + DeserializeOwned,
 {
-    fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
+    fn normalize(&self, object: &mut Value) -> Result<Vec<String>, DecodeError> {
         normalize_by_round_trip(T::KIND, self.shape(), object, |object| {
             encode(&decode::<T>(object)?)
         })
@@ -226,12 +226,12 @@ fn normalize_by_round_trip(
     shape: Option<&'static Struct>,
     object: &mut Value,
     round_trip: fn(&Value) -> serde_json::Result<Value>,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, DecodeError> {
     let mut read = round_trip(object);
     if read.is_err() && shape.is_some_and(|shape| shape::repair(object, Shape::Struct(shape))) {
         read = round_trip(object);
     }
-    let read = read.map_err(|error| decode_error_message(kind, object, shape, &error))?;
+    let read = read.map_err(|error| DecodeError::explain(error, kind, object, shape))?;
     let unknown = match shape {
         Some(shape) => shape::find_unknown_fields_and_check_timestamps(object, shape)?,
         None => Vec::new(),
@@ -366,20 +366,5 @@ fn selectable_field_value(object: &Value, field: &str) -> String {
             "status.replicas" | "status.successful" => "0".to_owned(),
             _ => String::new(),
         },
-    }
-}
-
-/// Builds the error message for an object that has a field of the wrong type. The message uses the
-/// words of Go's JSON decoder, because users search for that text: `json: cannot unmarshal string
-/// into Go struct field Deployment.spec.replicas of type int32`.
-fn decode_error_message(
-    kind: &str,
-    object: &Value,
-    shape: Option<&'static Struct>,
-    error: &serde_json::Error,
-) -> String {
-    match shape.and_then(|shape| shape::wrong_type(object, shape)) {
-        Some(wrong) => wrong.message(kind),
-        None => error.to_string(),
     }
 }

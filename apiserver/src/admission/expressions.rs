@@ -11,7 +11,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use skiff_api::catalogue::Resource;
 use skiff_api::expressions::admission::{Data, Scope};
-use skiff_api::expressions::authorizer::{Access, Authorizer};
+use skiff_api::expressions::authorizer::{Access, Authorizer, Verdict};
 use skiff_cel::{Env, Fault, Program};
 
 use super::{Attributes, review};
@@ -149,7 +149,7 @@ impl fmt::Debug for CelAuthorizer {
 }
 
 impl Authorizer for CelAuthorizer {
-    fn decide(&self, access: &Access) -> Result<(bool, String), String> {
+    fn decide(&self, access: &Access) -> Verdict {
         let account = access.service_account.as_ref();
         let account = account.map(|(namespace, name)| service_account_user(namespace, name, ""));
         let attributes = authz::Attributes {
@@ -165,9 +165,9 @@ impl Authorizer for CelAuthorizer {
             path: &access.path,
             resource_request: access.path.is_empty(),
         };
-        Ok(match self.cache.decide(&attributes) {
-            Decision::Allow(why) => (true, why),
-            Decision::Deny(why) => (false, why),
-        })
+        match self.cache.decide(&attributes) {
+            Decision::Allow(reason) => Verdict { is_allowed: true, reason },
+            Decision::Deny(reason) => Verdict { is_allowed: false, reason },
+        }
     }
 }

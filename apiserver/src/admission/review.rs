@@ -192,7 +192,7 @@ pub(crate) fn replace_object_with_admission_result(
                 set_api_version(request.resource, &mut shown);
                 version = request.resource;
             }
-            version.decode(&mut shown).map_err(ApiError::internal)?;
+            version.decode(&mut shown).map_err(crate::error::internal)?;
             version.stored().behaviour.default(&mut shown);
             *object = shown;
         }

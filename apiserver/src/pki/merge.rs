@@ -66,7 +66,7 @@ impl Entries<'_> {
         if desired == observed {
             return Ok(desired);
         }
-        let text = skiff_text::yaml::write_config(&desired).map_err(io::Error::other)?;
+        let text = skiff_text::yaml::write(&desired).map_err(io::Error::other)?;
         if self.is_renewal() && path.exists() {
             if USERS.get(&observed, &self.choose_entry_names(&observed).user).is_none() {
                 // The administrator's key is new in this file. Make the file private, so that its

@@ -84,7 +84,7 @@ fn reencode_as_kind(kind: &'static Resource, entry: &Entry) -> Result<Draft, Api
     let mut object = object::decode_entry(entry)?;
     object.put(&["kind"], kind.kind);
     object.put(&["apiVersion"], kind.api_version());
-    kind.decode(&mut object).map_err(ApiError::internal)?;
+    kind.decode(&mut object).map_err(crate::error::internal)?;
     object::encode_for_store(kind, &object)
 }
 

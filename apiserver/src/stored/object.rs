@@ -156,7 +156,10 @@ pub(crate) fn canonicalize(resource: &Resource, object: &mut Value) {
     {
         // The stored object has a field with an invalid value. A warning is enough, because
         // validation rejects the updated object if that field is still invalid.
-        tracing::warn!(error, "a stored object has a field whose value cannot be decoded");
+        tracing::warn!(
+            error = error.to_string(),
+            "a stored object has a field whose value cannot be decoded"
+        );
     }
 }
 

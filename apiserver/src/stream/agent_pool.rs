@@ -42,7 +42,7 @@ impl AgentPool {
     pub(super) fn new(objects: Objects, tls: Arc<rustls::ClientConfig>) -> Self {
         let connector = AgentConnector { objects, tls };
         let max_idle = REPORTS_PER_NODE + CONCURRENT_LOGS_PER_NODE;
-        Self(skiff_http::limited_pool(connector, max_idle))
+        Self(skiff_http::pool(connector, max_idle))
     }
 
     /// Sends a GET request for `path` to `agent`. The caller must limit the wait for the response.

@@ -54,7 +54,7 @@ fn extreme_numbers_cause_no_overflow() {
 /// Decodes an object, sets its defaults and validates it, as the server does for a create request.
 /// Validation errors are ignored.
 fn run_create_steps(resource: &'static Resource, mut object: Value) -> Result<Value, String> {
-    resource.decode(&mut object)?;
+    resource.decode(&mut object).map_err(|error| error.to_string())?;
     resource.behaviour.default(&mut object);
     resource.behaviour.prepare_create(&mut object);
     resource.behaviour.validate_create(&object);

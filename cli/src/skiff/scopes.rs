@@ -55,16 +55,24 @@ pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
     let dir = given.as_deref().unwrap_or(DATA_DIR.default_path());
     // A master without a node can run without root, if the user may write to its directory.
     let needs_root = skiff_util::advice::is_root() || access(dir, AccessFlags::W_OK).is_err();
-    let with_dir = |commands| Scope::new(commands, needs_root, vec![DATA_DIR.with(dir)]);
+    let with_dir = |commands| Scope { commands, needs_root, flags: vec![DATA_DIR.with(dir)] };
     let mut scopes = match command {
         "lab" => {
             vec![
-                Scope::new(&["skiff lab"], true, vec![LAB_DIR.with(dir)]),
+                Scope {
+                    commands: &["skiff lab"],
+                    needs_root: true,
+                    flags: vec![LAB_DIR.with(dir)],
+                },
                 with_dir(MASTER_COMMANDS),
             ]
         }
         "up" | "server" | "agent" | "down" | "restore" | "move-node" | "install" | "uninstall" => {
-            let of_files = Scope::new(&["skiff install", "skiff uninstall"], true, Vec::new());
+            let of_files = Scope {
+                commands: &["skiff install", "skiff uninstall"],
+                needs_root: true,
+                flags: Vec::new(),
+            };
             vec![with_dir(MACHINE_COMMANDS), of_files]
         }
         // Add no `--data-dir` to the commands that the repair subcommands of `skiff member`
@@ -76,15 +84,27 @@ pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
         "check" if !super::access::is_master_dir(dir) => Vec::new(),
         _ => vec![with_dir(MASTER_COMMANDS)],
     };
-    scopes.push(Scope::new(&["skiff member", "skiff restore"], needs_root, Vec::new()));
+    scopes.push(Scope {
+        commands: &["skiff member", "skiff restore"],
+        needs_root,
+        flags: Vec::new(),
+    });
     // `skiff restore` may suggest `skiff user` and `skiff token` commands. It writes `--data-dir`
     // into these suggestions itself, so add no flag here.
     if command == "restore" {
-        scopes.push(Scope::new(&["skiff user", "skiff token"], needs_root, Vec::new()));
+        scopes.push(Scope {
+            commands: &["skiff user", "skiff token"],
+            needs_root,
+            flags: Vec::new(),
+        });
     }
     // A node has no kubeconfig that could be passed to `skiffctl`.
     if command != "agent" {
-        scopes.push(Scope::new(&["skiffctl"], needs_root, vec![kubeconfig_flag(dir, needs_root)]));
+        scopes.push(Scope {
+            commands: &["skiffctl"],
+            needs_root,
+            flags: vec![kubeconfig_flag(dir, needs_root)],
+        });
     }
     skiff_util::advice::declare(scopes);
 }

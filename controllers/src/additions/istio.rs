@@ -10,7 +10,7 @@ use kube::runtime::watcher;
 use serde_json::Value;
 use skiff_api::conditions;
 use skiff_api::mesh::ISTIO_LABEL;
-use skiff_client::{Api, watch_with};
+use skiff_client::Api;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -50,7 +50,7 @@ impl TranslatedKinds {
         let api = Api::of_resource(client, "apiextensions.k8s.io", "v1", PLURAL, "");
         let config =
             watcher::Config::default().labels(&format!("{}={}", ISTIO_LABEL.0, ISTIO_LABEL.1));
-        let events = watch_with(api, config, RECONNECT_DELAYS);
+        let events = skiff_client::watch(api, config, RECONNECT_DELAYS);
         self.definitions.clone().update_cache_from_watch(PLURAL, events, cancel)
     }
 

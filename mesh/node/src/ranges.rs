@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use kube::runtime::watcher::Config;
 use serde_json::Value;
-use skiff_client::{Api, Change, Delays, Reflector, watch_with};
+use skiff_client::{Api, Change, Delays, Reflector};
 use skiff_mesh_identity::warn_seldom;
 use tokio::sync::watch;
 
@@ -60,7 +60,7 @@ pub(crate) async fn watch_service_ranges(
     ranges_tx: watch::Sender<Option<ServiceRanges>>,
 ) {
     let api = Api::of_resource(client, "networking.k8s.io", "v1", "servicecidrs", "");
-    let events = watch_with(api, Config::default(), Delays::ONE_SECOND);
+    let events = skiff_client::watch(api, Config::default(), Delays::ONE_SECOND);
     let mut changes = Reflector::over("servicecidrs", events).logging(warn_seldom);
     let mut ranges = ServiceRanges::default();
     loop {

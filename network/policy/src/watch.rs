@@ -8,7 +8,7 @@ use kube::Client;
 use kube::core::{ApiResource, GroupVersionKind};
 use kube::runtime::watcher::Config;
 use serde_json::Value;
-use skiff_client::{Api, Change, Delays, Reflector, watch_with};
+use skiff_client::{Api, Change, Delays, Reflector};
 
 use crate::name::Name;
 use crate::object_revision;
@@ -118,6 +118,7 @@ fn start_watch(client: &Client, kind: Kind) -> Watch {
     let config = Config::default().page_size(LIST_PAGE_SIZE);
     // Retry a failed watch after only a short delay, because new pods cannot start without the
     // watches.
-    let events = watch_with(Api::json(client.clone(), resource), config, Delays::ONE_SECOND);
+    let events =
+        skiff_client::watch(Api::json(client.clone(), resource), config, Delays::ONE_SECOND);
     Reflector::over(plural, events).keyed(Name::of)
 }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::LazyLock;
 
 use skiff_api::expressions::admission::{self, Data, Options, Scope};
-use skiff_api::expressions::authorizer::{Access, Authorizer};
+use skiff_api::expressions::authorizer::{Access, Authorizer, Verdict};
 use skiff_cel::{CALL_LIMIT, Env, Overload, Sig};
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
@@ -55,8 +55,8 @@ const MACROS: &str = "sortBy(x,x) map(x,[x,x]) filter(x,x<$) all(x,x==$) existsO
 struct AllowAll;
 
 impl Authorizer for AllowAll {
-    fn decide(&self, _: &Access) -> Result<(bool, String), String> {
-        Ok((true, String::new()))
+    fn decide(&self, _: &Access) -> Verdict {
+        Verdict { is_allowed: true, reason: String::new() }
     }
 }
 

@@ -71,7 +71,8 @@ impl Mutation {
         let result =
             result.to_json().map_err(|fault| EvaluationError::Expression(fault.to_string()))?;
         match self {
-            Self::Apply(_) => overlay(object, &result, types).map_err(EvaluationError::Patch),
+            Self::Apply(_) => overlay(object, &result, types)
+                .map_err(|error| EvaluationError::Patch(error.to_string())),
             Self::Patch(_) => apply_json_patch(object, &result),
         }
     }

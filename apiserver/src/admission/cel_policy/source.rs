@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use skiff_api::catalogue::Resource;
 use skiff_api::expressions::admission::Options;
 use skiff_api::untyped::{Place as _, items};
-use skiff_cel::Program;
+use skiff_cel::{CompileError, Program};
 
 use super::TimeSlice;
 use super::params::{self, ParamRef};
@@ -37,7 +37,7 @@ pub(super) struct Policy<R> {
     pub(super) conditions: MatchConditions,
     /// The policy's `spec.variables`: the name of each variable, and its compiled expression or the
     /// compilation error.
-    pub(super) variables: Vec<(String, Result<Program, String>)>,
+    pub(super) variables: Vec<(String, Result<Program, CompileError>)>,
     pub(super) rules: R,
     matcher: RequestMatcher,
     /// The API version and kind of the policy's parameter objects, if the policy has parameters.

@@ -130,7 +130,7 @@ fn fill_in_default_resources(container: &mut Value, field: &str, defaults: &Valu
 
 /// Returns the total resource requests and limits of a pod.
 fn total_pod_resources(pod: &Value) -> Value {
-    let total = |field: &str| quota::render(&quota::amounts(pod, field, false));
+    let total = |field: &str| quota::render(&quota::amounts(pod, field));
     json!({ "requests": total("requests"), "limits": total("limits") })
 }
 

@@ -137,7 +137,10 @@ impl KindRegistry {
                 continue;
             }
             changed = true;
-            let read = || Definition::read(Arc::new(entry.value.clone()), entry.modified.0);
+            let read = || {
+                Definition::read(Arc::new(entry.value.clone()), entry.modified.0)
+                    .map_err(|error| error.to_string())
+            };
             let name = || format!("definition {}", entry.key);
             match catch(Work::Controller, name, read).unwrap_or_else(|bug| Err(bug.to_string())) {
                 Ok(definition) => _ = definitions.insert(entry.key.clone(), Arc::new(definition)),

@@ -167,7 +167,7 @@ impl ServiceClient {
         let dialer = Arc::clone(&self.dialer);
         let connector =
             Connector::new(dialer, server.address.clone(), server.address.host_name(), tls)?;
-        let http = skiff_http::pool(connector);
+        let http = skiff_http::pool(connector, usize::MAX);
         let client = Arc::new(HttpsClient { authority: server.address.authority(), http });
         clients.insert(server.clone(), (Arc::clone(&client), Instant::now()));
         Ok(client)

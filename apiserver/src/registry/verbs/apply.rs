@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use serde_json::{Value, json};
 use skiff_api::catalogue::{Part, ScalePaths};
-use skiff_api::managed::{self as rules, FieldTypes, KUBECTL, Managers};
+use skiff_api::managed::{self as rules, FieldTypes, KUBECTL, Managers, OnConflict};
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 
@@ -130,7 +130,7 @@ impl ApplyConfiguration {
             stored.put(&["kind"], json!(call.stored.kind));
         }
         rules::check(&stored, types.object())
-            .map_err(|why| schema_mismatch_error(call, wanted, &why))?;
+            .map_err(|why| schema_mismatch_error(call, wanted, &why.to_string()))?;
         if object::meta(&stored, "name").is_empty() {
             stored.put(&["metadata", "name"], call.info.name.as_str());
         }
@@ -153,7 +153,8 @@ impl ApplyConfiguration {
         let wanted = meta::Gvk { group: "autoscaling", version: "v1", kind: "Scale" };
         check_group_version_kind(&sent, wanted)?;
         let shape = SCALE.field_schema().ok_or_else(ApiError::no_such_resource)?;
-        rules::check(&sent, shape).map_err(|why| schema_mismatch_error(call, wanted, &why))?;
+        rules::check(&sent, shape)
+            .map_err(|why| schema_mismatch_error(call, wanted, &why.to_string()))?;
         let mut config = json!({
             "apiVersion": call.resource.api_version(),
             "kind": call.resource.kind,
@@ -177,15 +178,17 @@ impl ApplyConfiguration {
         let before = managed::take_managed_fields(&mut live);
         let mut managers = before.as_ref().and_then(Managers::parse).unwrap_or_default();
         let writer = self.writer.as_ref();
-        let mut apply =
-            |force| managers.apply(&live, &self.stored, self.types.object(), &writer, force);
+        let mut apply = |on_conflict| {
+            managers.apply(&live, &self.stored, self.types.object(), &writer, on_conflict)
+        };
         let by_kubectl = writer.manager == KUBECTL;
-        let applied = match apply(self.force) {
+        let on_conflict = if self.force { OnConflict::Force } else { OnConflict::Fail };
+        let applied = match apply(on_conflict) {
             Err(conflicts) if by_kubectl => {
                 let read = |applied| Self::read_last_applied(call, applied);
                 let remaining =
                     rules::allowed_conflicts(conflicts, &live, self.types.object(), read);
-                if remaining.is_empty() { apply(true) } else { Err(remaining) }
+                if remaining.is_empty() { apply(OnConflict::Force) } else { Err(remaining) }
             }
             applied => applied,
         };
@@ -241,7 +244,11 @@ fn parse_configuration(
 
 /// Normalizes the result of a merge according to the type of its kind.
 fn normalize_merged_object(call: &ResourceCall, object: &mut Value) -> Result<(), ApiError> {
-    call.stored.behaviour.normalize(object).map(drop).map_err(ApiError::bad_request)
+    call.stored
+        .behaviour
+        .normalize(object)
+        .map(drop)
+        .map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
 fn check_group_version_kind(sent: &Value, wanted: meta::Gvk<'_>) -> Result<(), ApiError> {

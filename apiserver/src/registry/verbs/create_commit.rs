@@ -270,7 +270,7 @@ impl ObjectRegistry {
         let kind = current_custom_kind(call)?;
 
         let behaviour = call.stored.behaviour;
-        behaviour.normalize(object).map_err(ApiError::bad_request)?;
+        behaviour.normalize(object).map_err(|error| ApiError::bad_request(error.to_string()))?;
         behaviour.default(object);
         let errors = behaviour.validate_create(object);
         call.reject_if_invalid(object, errors)?;

@@ -34,7 +34,11 @@ pub async fn run(args: LearnArgs, images: impl Images) -> anyhow::Result<ExitCod
         is_test: matches!(command, Command::Test { .. }),
     };
     let flags = vec![LEARN_DIR.with(&runner.dir), DOCKER_SOCKET.with(&runner.docker_socket)];
-    skiff_util::advice::declare(vec![Scope::new(&["skiff learn"], true, flags)]);
+    skiff_util::advice::declare(vec![Scope {
+        commands: &["skiff learn"],
+        needs_root: true,
+        flags,
+    }]);
     if runner.dir.exists() {
         skiff_util::files::trusted::check_dir(&runner.dir)
             .with_context(|| format!("cannot use the directory {}", runner.dir.display()))?;

@@ -34,11 +34,11 @@ pub(crate) fn record_flags_for_suggested_commands(global: &GlobalArgs) {
         global.given_namespace().map(|name| format!(" -n {}", quote(name))),
     ];
     let flags = flags.into_iter().flatten().collect();
-    skiff_util::advice::declare(vec![Scope::new(
-        &["skiffctl"],
-        skiff_util::advice::is_root(),
+    skiff_util::advice::declare(vec![Scope {
+        commands: &["skiffctl"],
+        needs_root: skiff_util::advice::is_root(),
         flags,
-    )]);
+    }]);
 }
 
 /// Returns the client's configuration: the server's address, the credentials and the context's
@@ -114,10 +114,10 @@ pub(crate) async fn resolve_client_config(global: &GlobalArgs) -> anyhow::Result
 
 /// Builds the client. This runs the user's credential plug-in, which may ask for a login.
 pub(crate) fn build_client(config: &kube::Config) -> anyhow::Result<Client> {
-    skiff_client::connect_through(config.clone(), None).or_else(|error| {
+    skiff_client::connect_from_kubeconfig(config.clone(), None).or_else(|error| {
         match (&error, read_client_identity(config)) {
             (kube::Error::RustlsTls(_), Some(identity)) => {
-                Ok(skiff_client::connect_through(config.clone(), Some(identity))?)
+                Ok(skiff_client::connect_from_kubeconfig(config.clone(), Some(identity))?)
             }
             // Do not print the original error. It contains the plug-in's environment variables,
             // which may be secrets.

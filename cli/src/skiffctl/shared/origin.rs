@@ -14,6 +14,7 @@ use skiff_api::catalogue::Outline;
 use skiff_api::shape::{self, Struct};
 use skiff_api::untyped::text;
 use skiff_diagnosis::names::nearest;
+use skiff_text::yaml::Dialect;
 use skiff_text::yaml::mistakes::{self, Written};
 
 use super::discover::Kind;
@@ -43,7 +44,7 @@ pub(crate) struct ManifestText {
     /// The name of the file. It is empty if the text comes from an editor.
     pub(crate) name: String,
     text: Rc<str>,
-    is_kustomize: bool,
+    dialect: Dialect,
     /// The objects in each YAML document of the text, with their line numbers. They are needed only
     /// to explain errors, so they are parsed on first use. The result is cached, because a large
     /// file may cause one error for each of its objects.
@@ -52,12 +53,17 @@ pub(crate) struct ManifestText {
 
 impl ManifestText {
     pub(crate) fn new(name: &str, text: &str) -> Self {
-        Self { name: name.into(), text: text.into(), is_kustomize: false, objects: Rc::default() }
+        Self {
+            name: name.into(),
+            text: text.into(),
+            dialect: Dialect::Kubernetes,
+            objects: Rc::default(),
+        }
     }
 
     /// Wraps the text of a manifest file or a patch that belongs to a kustomization.
     pub(crate) fn for_kustomization(name: &str, text: &str) -> Self {
-        Self { is_kustomize: true, ..Self::new(name, text) }
+        Self { dialect: Dialect::Kustomize, ..Self::new(name, text) }
     }
 
     /// Returns the origin of one object. `document` is the index of its YAML document. `item` is
@@ -84,7 +90,7 @@ impl ManifestText {
     }
 
     fn object_with_line_numbers(&self, document: usize, item: usize) -> Option<&Written> {
-        let objects = self.objects.get_or_init(|| Written::all(&self.text, self.is_kustomize));
+        let objects = self.objects.get_or_init(|| Written::all(&self.text, self.dialect));
         objects.get(document)?.get(item)
     }
 

@@ -29,7 +29,7 @@ use futures::{StreamExt, TryStreamExt};
 use kube::runtime::watcher::{self, Event};
 use kube::{Client, Resource};
 use serde::de::DeserializeOwned;
-use skiff_client::{Api, Delays, Reflector, warnings, watch_with};
+use skiff_client::{Api, Delays, Reflector, warnings};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::untyped::UntypedCache;
@@ -161,7 +161,7 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     where
         K: Resource<DynamicType = ()> + DeserializeOwned,
     {
-        let events = watch_with(Api::<K>::all(client.clone()), config, RECONNECT_DELAYS);
+        let events = skiff_client::watch(Api::<K>::all(client.clone()), config, RECONNECT_DELAYS);
         self.clone().update_cache_from_watch(&K::plural(&()), events, cancel.clone())
     }
 

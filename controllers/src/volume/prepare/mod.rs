@@ -177,7 +177,7 @@ impl VolumePreparationController {
         self.record_event(claim, Normal, "Provisioning", format!("Copying volume {name}"));
         let fetch = self.send_request_to_node_of_volume(volume, "/fetch", query);
         if let Some(response) = fetch.await? {
-            Report::outcome(&response).map_err(|why| copy_error(source, &why))?;
+            Report::outcome(&response).map_err(|why| copy_error(source, &why.to_string()))?;
         }
         // Check that the source's files did not change while they were being copied. Deleting,
         // moving or importing a volume always changes its PersistentVolume before it touches any

@@ -293,7 +293,8 @@ fn convert_to_stored_form(mut object: Value, created: i64) -> ConfigResult<(Valu
     let mut mistakes = Vec::new();
     match Outline::find_kind(group, version, object["kind"].text()) {
         Some(resource) if object["kind"] == "Ingress" && meta::uid(&object).is_empty() => {
-            let unknown = resource.decode_for_ingress(&mut object)?;
+            let unknown =
+                resource.decode_for_ingress(&mut object).map_err(|error| invalid!("{error}"))?;
             let errors = resource.validate_ingress(&object);
             mistakes.extend(unknown.iter().map(|path| format!("unknown field {path}")));
             mistakes.extend(
@@ -302,7 +303,9 @@ fn convert_to_stored_form(mut object: Value, created: i64) -> ConfigResult<(Valu
                     .map(|error| format!("{} ({:?}) {}", error.field, error.reason, error.detail)),
             );
         }
-        Some(resource) => _ = resource.decode_for_ingress(&mut object)?,
+        Some(resource) => {
+            _ = resource.decode_for_ingress(&mut object).map_err(|error| invalid!("{error}"))?
+        }
         None if matches!(object["kind"].text(), "ReferenceGrant" | "TrafficPolicy") => {}
         None => return Err(invalid!("{} has no kind {}", object["apiVersion"], object["kind"])),
     }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use kube::runtime::watcher::Config;
 use serde_json::Value;
-use skiff_client::{Api, Change, Delays, Key, Reflector, watch_with};
+use skiff_client::{Api, Change, Delays, Key, Reflector};
 use tokio::sync::watch;
 
 use workload::string_or_empty;
@@ -62,8 +62,11 @@ impl Directory {
     /// Never returns.
     pub async fn run(self, client: kube::Client) {
         let api = Api::of_resource(client, "network.skiff.dev", "v1", "podidentities", "");
-        let events =
-            watch_with(api, Config::default().page_size(LIST_PAGE_SIZE), Delays::ONE_SECOND);
+        let events = skiff_client::watch(
+            api,
+            Config::default().page_size(LIST_PAGE_SIZE),
+            Delays::ONE_SECOND,
+        );
         let mut pods = Reflector::over("podidentities", events).logging(crate::warn_seldom);
         loop {
             self.apply(pods.next().await);

@@ -107,7 +107,7 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     match &args.user {
         Some(name) => merge_for_local_user(name, &entries)?,
         None => {
-            let text = skiff_text::yaml::write_config(&entries.merge(&Value::Null)?)?;
+            let text = skiff_text::yaml::write(&entries.merge(&Value::Null)?)?;
             print_privately(&text)?;
         }
     }

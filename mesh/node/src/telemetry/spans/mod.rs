@@ -16,7 +16,7 @@ use kube::runtime::watcher::Config;
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
 use skiff_api::mesh::{NAME, NAMESPACE};
-use skiff_client::{Api, Change, Delays, Reflector, chain, watch_with};
+use skiff_client::{Api, Change, Delays, Reflector, chain};
 use skiff_diagnosis::mesh::tap::Event;
 use skiff_mesh_identity::warn_seldom;
 use tokio::sync::Notify;
@@ -113,7 +113,7 @@ impl SpanExporter {
             map["metadata"]["namespace"] == NAMESPACE && map["metadata"]["name"] == NAME
         };
         let api = Api::of_resource(client, "", "v1", "configmaps", "");
-        let events = watch_with(api, Config::default(), Delays::ONE_SECOND);
+        let events = skiff_client::watch(api, Config::default(), Delays::ONE_SECOND);
         let mut maps =
             Reflector::over("configmaps", events).keyed(is_mesh_config_map).logging(warn_seldom);
         loop {
