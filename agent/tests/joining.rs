@@ -47,7 +47,8 @@ impl Cluster {
         use rustls_pki_types::{CertificateDer, pem::PemObject};
         let ca = CertificateDer::from_pem_slice(self.server.pki().ca_pem().as_bytes()).unwrap();
         let pin = pki::pin(&ca);
-        join::create_token(&self.admin, &pin, Duration::from_secs(600)).await.unwrap().to_string()
+        let ttl = Duration::from_secs(600);
+        join::create_token(&self.admin, &pin, join::Purpose::Node, ttl).await.unwrap().to_string()
     }
 }
 

@@ -9,9 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use kube::Client;
-use skiff_apiserver::members::{
-    JOIN_PATH, JoinAnswer, JoinAttempt, JoinRequest, MasterJoin, NodeJoin,
-};
+use skiff_apiserver::members::{JOIN_PATH, JoinAnswer, JoinRequest};
 use skiff_apiserver::pki;
 use tokio::time::timeout;
 
@@ -63,9 +61,15 @@ pub(crate) fn build_join_request(
     address: SocketAddr,
     runs_node: bool,
     replaces: Option<u64>,
-) -> MasterJoin {
-    let request = JoinRequest { name: name.to_owned(), address: address.to_string() };
-    MasterJoin::new(NodeJoin { attempt: JoinAttempt { request, replaces }, runs_node })
+) -> JoinRequest {
+    JoinRequest {
+        name: name.to_owned(),
+        address: address.to_string(),
+        replaces,
+        runs_node,
+        asks_for_vote: true,
+        takes_address: false,
+    }
 }
 
 /// Calls `attempt` with each URL in `list`, until one master accepts. Returns that master's URL and
@@ -89,7 +93,7 @@ pub(crate) async fn try_each_master<T>(
 /// token, the token's permissions and a leader.
 pub(crate) async fn send_join_request(
     client: &Client,
-    request: &MasterJoin,
+    request: &JoinRequest,
 ) -> anyhow::Result<JoinAnswer> {
     let give_up = skiff_util::clock::after(Instant::now(), RETRY_PERIOD);
     loop {

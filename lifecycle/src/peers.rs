@@ -190,12 +190,9 @@ impl PeerResponse {
         })
     }
 
-    /// Returns the term and the index of the responding master's last Raft log entry. Earlier
-    /// releases report no term, and only the index of the last applied entry.
+    /// Returns the term and the index of the responding master's last Raft log entry.
     pub(crate) fn log_position(&self) -> (Option<u64>, u64) {
-        self.status.as_ref().map_or((None, 0), |status| {
-            (status.last_term, status.last_index.unwrap_or(status.group.applied_index))
-        })
+        self.status.as_ref().map_or((None, 0), |status| (Some(status.last_term), status.last_index))
     }
 
     /// Returns how many more live voters the responding master's Raft group needs for a quorum.

@@ -26,8 +26,6 @@ use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 use policy_cache::PolicyCache;
 
-pub use crate::compat::authz::*;
-
 /// Before a request is denied, the server waits at most this long for the RBAC cache to catch up
 /// with the store.
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);

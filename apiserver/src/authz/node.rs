@@ -18,8 +18,6 @@ use super::{Attributes, Decision};
 use crate::request::pod_identity;
 use crate::request::user::{NODES, UserInfo};
 
-pub use crate::compat::node::*;
-
 /// The user name of a node is this prefix and the node's name.
 pub const NODE_USER_PREFIX: &str = "system:node:";
 

@@ -226,7 +226,7 @@ mod tests {
         let dir = dir.path();
         let loopback = [127, 0, 0, 1];
         let config = skiff_apiserver::Config::new(dir, (loopback, 7443).into(), loopback.into());
-        let pki = skiff_apiserver::open_pki(&config).unwrap();
+        let pki = skiff_apiserver::open_pki(&config, &[]).unwrap();
         let renew = || pki.ensure_admin_kubeconfig((loopback, 7443).into()).unwrap();
         let path = renew();
         let parts = |credentials: Kubeconfig| {

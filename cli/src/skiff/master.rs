@@ -10,6 +10,7 @@ use anyhow::{Context, anyhow};
 use futures::FutureExt as _;
 use skiff_agent::address;
 use skiff_api::cluster_settings::ClusterSettings;
+use skiff_apiserver::config::ServerMode;
 use skiff_apiserver::pki::{Leaf, Pki};
 use skiff_apiserver::{ApiServer, recovery};
 use skiff_lifecycle::backup::{Generations, deliver};
@@ -99,12 +100,10 @@ impl ControlPlane {
         recovery_settings.node_name = runs_node.then(|| name.clone());
         recovery::attach(&store, data_dir, recovery_settings);
 
-        let api = if options.is_api_only {
-            skiff_apiserver::serve_alone(config, options.limits, pki, store.clone()).await?
-        } else {
+        if !options.is_api_only {
             config.bundled = skiff_gateway_control::bundled;
-            skiff_apiserver::serve_with(config, options.limits, pki, store.clone()).await?
-        };
+        }
+        let api = skiff_apiserver::serve(config, pki, store.clone()).await?;
         if skiff_lab::is_machine() {
             api.allow_slow_motion(skiff_controllers::current_pass);
             api.warn_of_host_paths();
@@ -154,7 +153,7 @@ impl ControlPlane {
                     // the machine is off during that night, its next start makes the backup.
                     settings.first_after = cluster_creation_time(&client).await;
                 }
-                api.back_up_with(settings, &name, dir, Some(&nodes)).await;
+                api.back_up(settings, &name, dir, &nodes).await;
                 Ok(())
             });
         }
@@ -257,6 +256,8 @@ async fn build_startup_settings_from_flags(
         audit_policy_file: cluster.audit_policy_file.clone(),
         audit_log_path: cluster.audit_log_path.clone(),
         otlp_endpoint: cluster.otlp_endpoint.clone(),
+        limits: options.limits,
+        mode: if options.is_api_only { ServerMode::Standalone } else { ServerMode::Cluster },
         ..skiff_apiserver::Config::new(data_dir, SocketAddr::new(bind, cluster.api_port), address)
     };
     let mut settings = Settings::new(api, identity.name.clone());

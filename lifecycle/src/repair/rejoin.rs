@@ -86,15 +86,15 @@ impl Rejoin {
             survey.own_record.members.is_empty() && saved.url.as_ref() == Some(&target.url)
         });
         let name = node.as_ref().unwrap_or(&self.name);
-        let request = join::build_join_request(
+        let mut request = join::build_join_request(
             name,
             address,
             node.is_some(),
             unfinished.map(|saved| saved.id),
         );
-        let answer = join::send_join_request(&target.client, &request.taking_address())
-            .await
-            .with_context(join_error)?;
+        request.takes_address = true;
+        let answer =
+            join::send_join_request(&target.client, &request).await.with_context(join_error)?;
 
         let mut lines = vec![format!(
             "this machine has joined {} as master {} at {address}",

@@ -110,7 +110,7 @@ impl Settings {
         let key =
             pki::encryption_key(data_dir).context("cannot read the key that encrypts secrets")?;
         let others = pki::read_key_history(&pki::dir(data_dir))?;
-        let pki = skiff_apiserver::open_pki_with(&api, self.addresses.clone())?;
+        let pki = skiff_apiserver::open_pki(&api, &self.addresses)?;
         if let Some((endpoints, tls)) = self.etcd.clone() {
             let failed = format!(
                 "cannot use etcd at {}; check that etcd is running, and whether it requires TLS",
@@ -183,7 +183,7 @@ impl Settings {
         if api.api_service_ip() != self.api_config_with_ranges(None)?.api_service_ip() {
             // Issue the server's certificate again, because it must include the cluster IP of the
             // Service `kubernetes`.
-            pki = skiff_apiserver::open_pki_with(&api, self.addresses.clone())?;
+            pki = skiff_apiserver::open_pki(&api, &self.addresses)?;
         }
         let info = ClusterSettings {
             cluster_cidr: api.cluster_cidr,

@@ -27,6 +27,7 @@ use tokio::time::timeout;
 use super::permissions::Permission;
 use super::shared::PodQueryBatches;
 use super::{TraceAndDashboardService, TraceOrDashboardRequest, logs};
+use crate::additions::scheduling::IfNoScheduler;
 use crate::registry::ObjectRegistry;
 use crate::request::user::UserInfo;
 use crate::stored::object_keys;
@@ -154,8 +155,10 @@ impl<'a> DiagnosticDataFetcher<'a> {
         let mut answers = BTreeMap::new();
         let ask = async {
             for pod in pods {
+                let forward = IfNoScheduler::ForwardToLeader;
                 let answer =
-                    state.scheduling.explain_pod(&state.registry, namespace, &pod.name, true).await;
+                    state.scheduling.explain_pod(&state.registry, namespace, &pod.name, forward);
+                let answer = answer.await;
                 // Drop the list of the nodes that refused the pod. The list is large, and a trace
                 // does not show it.
                 answers.extend(answer.map(|explanation| {

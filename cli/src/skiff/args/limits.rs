@@ -38,8 +38,8 @@ pub(crate) fn flags() -> [Arg; 2] {
 
 /// Reads the limits from the command line of `skiff up` or `skiff server`.
 pub(crate) fn read_limits(skiff: &ArgMatches) -> Limits {
-    let mut limits = Limits::default();
-    limits.memory_bytes = skiff_agent::node::memory_bytes();
+    let memory_bytes = skiff_agent::node::memory_bytes();
+    let mut limits = Limits { memory_bytes, ..Limits::default() };
     let Some((_, given)) = skiff.subcommand() else { return limits };
     limits.store_bytes = given.get_one(STORE_QUOTA_FLAG).copied();
     if let Some(watches) = given.get_one::<u32>(MAX_WATCHES_FLAG) {

@@ -42,7 +42,7 @@ pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
             need_built_in_store(send_members_request(&client, "GET", "").await?)?;
             let pin = access::ca_certificate_hash(dir)?;
             let ttl = join::DEFAULT_TTL;
-            let new_token = join::create_token_for(&client, &pin, Purpose::Master, ttl).await?;
+            let new_token = join::create_token(&client, &pin, Purpose::Master, ttl).await?;
             eprintln!(
                 "skiff: created token {}, with which masters join the cluster in {}",
                 new_token.id,

@@ -77,7 +77,7 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
     println!(
         "this      {}, log entry {}, log {} KiB, state {} KiB, sync {} µs",
         group.member,
-        last_index.unwrap_or(group.applied_index),
+        last_index,
         group.log_bytes >> 10,
         group.state_bytes >> 10,
         group.sync_micros

@@ -23,7 +23,7 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
             let purpose = if master { Purpose::Master } else { Purpose::Node };
             let pin = access::ca_certificate_hash(dir)?;
             let token = match secret {
-                None => join::create_token_for(&client, &pin, purpose, ttl).await?,
+                None => join::create_token(&client, &pin, purpose, ttl).await?,
                 Some((id, secret)) => {
                     let token = JoinToken { ca_pin: pin, id, secret };
                     let target = Target::token(&format!("{}.{}", token.id, token.secret), "");

@@ -228,7 +228,7 @@ mod tests {
         let dir = dir.path();
         let master_ip = [192, 0, 2, 1];
         let config = skiff_apiserver::Config::new(dir, (master_ip, 6443).into(), master_ip.into());
-        skiff_apiserver::open_pki(&config).unwrap();
+        skiff_apiserver::open_pki(&config, &[]).unwrap();
         let real = dir.join("real");
         fs::write(&real, "").unwrap();
         symlink(&real, dir.join("config")).unwrap();

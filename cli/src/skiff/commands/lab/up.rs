@@ -328,7 +328,7 @@ async fn create_join_token(lab: &Lab, client: &Client, purpose: Purpose) -> anyh
     loop {
         // Retry after errors, because the master creates the namespaces only shortly after its
         // first response.
-        match join::create_token_for(client, &pin, purpose, TOKEN_TTL).await {
+        match join::create_token(client, &pin, purpose, TOKEN_TTL).await {
             Ok(token) => return Ok(token.to_string()),
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }

@@ -140,7 +140,7 @@ mod tests {
             let loopback = [127, 0, 0, 1];
             let config =
                 skiff_apiserver::Config::new(dir.path(), (loopback, 1).into(), loopback.into());
-            skiff_apiserver::open_pki(&config).unwrap()
+            skiff_apiserver::open_pki(&config, &[]).unwrap()
         });
         let certificate = |pki: &pki::Pki, name: &str, group: &str| {
             let issued = pki.ca().issue(&Leaf::client(name, &[group]), skiff_util::clock::now());
