@@ -13,10 +13,27 @@ use std::str::FromStr;
 
 use serde_json::Value;
 
+pub use self::checks::violations;
 use crate::field::{FieldError, FieldReason};
 
-/// Prefix of the labels that set a namespace's policies.
-const LABEL_PREFIX: &str = "pod-security.kubernetes.io/";
+/// The keys of the two labels that set a namespace's policy for one mode.
+struct ModeLabels {
+    level: &'static str,
+    version: &'static str,
+}
+
+const ENFORCE: ModeLabels = ModeLabels {
+    level: "pod-security.kubernetes.io/enforce",
+    version: "pod-security.kubernetes.io/enforce-version",
+};
+const AUDIT: ModeLabels = ModeLabels {
+    level: "pod-security.kubernetes.io/audit",
+    version: "pod-security.kubernetes.io/audit-version",
+};
+const WARN: ModeLabels = ModeLabels {
+    level: "pod-security.kubernetes.io/warn",
+    version: "pod-security.kubernetes.io/warn-version",
+};
 
 /// The newest minor version of Kubernetes whose Pod Security checks Skiff implements.
 const NEWEST_MINOR_VERSION: u32 = 35;
@@ -126,21 +143,30 @@ impl fmt::Display for Policy {
     }
 }
 
+impl fmt::Display for Violation {
+    /// Writes the reason, and then the detail in parentheses.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.reason)?;
+        if !self.detail.is_empty() {
+            write!(f, " ({})", self.detail)?;
+        }
+        Ok(())
+    }
+}
+
 impl Policies {
     /// Reads the Pod Security policies of a namespace from its `pod-security.kubernetes.io/`
     /// labels. There is one policy for each mode: `enforce`, `audit` and `warn`. Also returns an
-    /// error for each invalid label.
+    /// error for each invalid label. `label` must return the value of the namespace's label with
+    /// the given key.
     ///
     /// A missing level means `privileged`, and a missing version means `latest`. An invalid
     /// `enforce` level is treated as `restricted`. If the `warn` level is missing, it is copied
     /// from `enforce`.
-    pub fn of(namespace: &Value) -> (Self, Vec<FieldError>) {
+    pub fn from_labels<'a>(label: impl Fn(&str) -> Option<&'a str>) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();
-        let labels = &namespace["metadata"]["labels"];
-        let mut read_policy = |mode: &str, fallback: Level| {
+        let mut read_policy = |mode: &ModeLabels, fallback: Level| {
             let mut policy = Policy { level: Level::Privileged, version: Version::Latest };
-            let level_label = format!("{LABEL_PREFIX}{mode}");
-            let version_label = format!("{LABEL_PREFIX}{mode}-version");
             let mut report_invalid = |key: &str, value: &str, detail: &str| {
                 errors.push(FieldError {
                     field: format!("metadata.labels[{key}]"),
@@ -149,38 +175,37 @@ impl Policies {
                     detail: detail.to_owned(),
                 });
             };
-            if let Some(text) = labels[&level_label].as_str() {
+            if let Some(text) = label(mode.level) {
                 policy.level = text.parse().unwrap_or_else(|()| {
                     report_invalid(
-                        &level_label,
+                        mode.level,
                         text,
                         "must be one of privileged, baseline, restricted",
                     );
                     fallback
                 });
             }
-            if let Some(text) = labels[&version_label].as_str() {
+            if let Some(text) = label(mode.version) {
                 policy.version = text.parse().unwrap_or_else(|()| {
-                    report_invalid(&version_label, text, "must be \"latest\" or \"v1.x\"");
+                    report_invalid(mode.version, text, "must be \"latest\" or \"v1.x\"");
                     Version::Latest
                 });
             }
             policy
         };
         let mut policies = Self {
-            enforce: read_policy("enforce", Level::Restricted),
-            audit: read_policy("audit", Level::Privileged),
-            warn: read_policy("warn", Level::Privileged),
+            enforce: read_policy(&ENFORCE, Level::Restricted),
+            audit: read_policy(&AUDIT, Level::Privileged),
+            warn: read_policy(&WARN, Level::Privileged),
         };
         // If the namespace has no label for the `warn` mode, warn at the level of the `enforce`
         // mode. That mode rejects only pods, and not workloads such as Deployments. Without a
         // warning, a user would not notice that a workload can never create its pods.
-        let label = |name: &str| labels[format!("{LABEL_PREFIX}{name}")].as_str();
-        if label("warn").is_none()
-            && let Some(Ok(level)) = label("enforce").map(Level::from_str)
+        if label(WARN.level).is_none()
+            && let Some(Ok(level)) = label(ENFORCE.level).map(Level::from_str)
         {
             policies.warn.level = level;
-            if label("warn-version").is_none() {
+            if label(WARN.version).is_none() {
                 policies.warn.version = policies.enforce.version;
             }
         }
@@ -204,28 +229,14 @@ pub fn template<'a>(group: &str, resource: &str, object: &'a Value) -> Option<&'
     object.pointer(path).filter(|template| template["spec"].is_object())
 }
 
-/// Runs the checks of `policy` on `pod`, and returns all violations.
-pub fn violations(policy: Policy, pod: &Value) -> Vec<Violation> {
-    if policy.level == Level::Privileged {
-        return Vec::new();
-    }
-    checks::checks_for_policy(policy).filter_map(|check| check(policy.version, pod)).collect()
+/// Formats the violations with their details as one comma-separated line.
+pub fn describe(violations: &[Violation]) -> String {
+    Vec::from_iter(violations.iter().map(Violation::to_string)).join(", ")
 }
 
-/// Formats the violations as one comma-separated line. If `with_details` is true, each reason is
-/// followed by its detail in parentheses.
-pub fn describe(violations: &[Violation], with_details: bool) -> String {
-    let texts: Vec<String> = violations
-        .iter()
-        .map(|violation| {
-            if with_details && !violation.detail.is_empty() {
-                format!("{} ({})", violation.reason, violation.detail)
-            } else {
-                violation.reason.to_owned()
-            }
-        })
-        .collect();
-    texts.join(", ")
+/// Formats only the reasons of the violations as one comma-separated line.
+pub fn list_reasons(violations: &[Violation]) -> String {
+    Vec::from_iter(violations.iter().map(|violation| violation.reason)).join(", ")
 }
 
 #[cfg(test)]

@@ -22,8 +22,12 @@ fn hardened_pod() -> Value {
     } })
 }
 
+fn violations_of(policy: Policy, pod: &Value) -> Vec<Violation> {
+    violations(policy, &skiff_codec::decode(pod).unwrap())
+}
+
 fn describe_violations(policy: Policy, pod: &Value) -> String {
-    describe(&violations(policy, pod), true)
+    describe(&violations_of(policy, pod))
 }
 
 #[test]
@@ -46,7 +50,7 @@ fn a_hardened_pod_passes_and_a_plain_one_gets_all_violations() {
         ""
     );
     assert_eq!(
-        describe(&violations(RESTRICTED_LATEST, &plain), false),
+        list_reasons(&violations_of(RESTRICTED_LATEST, &plain)),
         "allowPrivilegeEscalation != false, unrestricted capabilities, runAsNonRoot != true, \
          seccompProfile"
     );
@@ -103,6 +107,14 @@ fn baseline_checks_name_container_and_field() {
         (
             json!({ "spec": { "containers": [{ "name": "a", "livenessProbe": { "httpGet": { "host": "127.0.0.1" } } }] } }),
             r#"probe or lifecycle host (container "a" uses probe or lifecycle host "127.0.0.1")"#,
+        ),
+        (
+            json!({ "spec": { "containers": [{ "name": "a", "lifecycle": { "preStop": { "tcpSocket": { "host": "db" } } } }] } }),
+            r#"probe or lifecycle host (container "a" uses probe or lifecycle host "db")"#,
+        ),
+        (
+            json!({ "spec": { "ephemeralContainers": [{ "name": "e", "securityContext": { "privileged": true } }] } }),
+            r#"privileged (container "e" must not set securityContext.privileged=true)"#,
         ),
         (
             with_two_container_contexts(json!({ "privileged": true })),
@@ -222,27 +234,27 @@ fn older_versions_keep_their_checks() {
 
 #[test]
 fn labels_set_policies() {
-    let namespace = |labels: Value| json!({ "metadata": { "labels": labels } });
-    let (policies, errors) = Policies::of(&namespace(json!({
+    let policies_of = |labels: Value| Policies::from_labels(|key| labels[key].as_str());
+    let (policies, errors) = policies_of(json!({
         "pod-security.kubernetes.io/enforce": "baseline",
         "pod-security.kubernetes.io/warn": "restricted",
         "pod-security.kubernetes.io/warn-version": "v1.30",
-    })));
+    }));
     assert_eq!(errors, []);
     assert_eq!(
         [policies.enforce, policies.audit, policies.warn].map(|policy| policy.to_string()),
         ["baseline:latest", "privileged:latest", "restricted:v1.30"]
     );
-    let (policies, _) = Policies::of(&namespace(json!({
+    let (policies, _) = policies_of(json!({
         "pod-security.kubernetes.io/enforce": "baseline",
         "pod-security.kubernetes.io/enforce-version": "v1.30",
-    })));
+    }));
     assert_eq!(policies.warn, policies.enforce);
-    let (policies, errors) = Policies::of(&namespace(json!({
+    let (policies, errors) = policies_of(json!({
         "pod-security.kubernetes.io/enforce": "lax",
         "pod-security.kubernetes.io/audit": "lax",
         "pod-security.kubernetes.io/warn-version": "v2",
-    })));
+    }));
     assert_eq!(policies.enforce, RESTRICTED_LATEST, "nonsense must not open the door");
     assert_eq!(policies.audit.level, Level::Privileged);
     let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();

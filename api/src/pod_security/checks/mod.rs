@@ -4,15 +4,17 @@
 //! have in Kubernetes.
 
 mod baseline;
+mod pod;
 mod restricted;
 mod words;
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::PodTemplateSpec;
 
+use self::pod::CheckedPod;
 use super::{Level, Policy, Version, Violation};
 
 /// A function that runs one Pod Security check on a pod. It returns `None` if the pod passes.
-pub(super) type PodSecurityCheck = fn(Version, &Value) -> Option<Violation>;
+type PodSecurityCheck = fn(Version, &CheckedPod<'_>) -> Option<Violation>;
 
 /// Says whether a Pod Security check of the `baseline` level also runs at the stricter `restricted`
 /// level.
@@ -50,8 +52,17 @@ const RESTRICTED_CHECKS: [PodSecurityCheck; 7] = [
     restricted::check_seccomp_profile,
 ];
 
+/// Runs the checks of `policy` on a pod or a pod template, and returns all violations.
+pub fn violations(policy: Policy, pod: &PodTemplateSpec) -> Vec<Violation> {
+    if policy.level == Level::Privileged {
+        return Vec::new();
+    }
+    let pod = CheckedPod::new(pod);
+    checks_for_policy(policy).filter_map(|check| check(policy.version, &pod)).collect()
+}
+
 /// Returns the checks of a policy. Their violations are reported in this order.
-pub(super) fn checks_for_policy(policy: Policy) -> impl Iterator<Item = PodSecurityCheck> {
+fn checks_for_policy(policy: Policy) -> impl Iterator<Item = PodSecurityCheck> {
     let is_restricted = policy.level == Level::Restricted;
     let baseline_checks = BASELINE_CHECKS
         .iter()
