@@ -7,8 +7,8 @@
 //! and ConfigMaps. The watch of pods is served normally, because its label selector already
 //! restricts the result.
 //!
-//! The gateway sends its requests to the ordinary URLs, so gateways and masters of different
-//! releases work together. The admission plug-in GatewayRestriction checks the gateway's writes.
+//! The gateway sends its requests to the ordinary URLs. The admission plug-in GatewayRestriction
+//! checks the gateway's writes.
 //!
 //! The mesh's ServiceAccount can watch ConfigMaps and its own pods in the same way, but it cannot
 //! read Secrets.
@@ -52,9 +52,8 @@ pub(crate) fn rewrite_request_to_gateway_subresource(
 /// The gateway and the mesh are denied some accesses to Secrets, regardless of their RBAC roles.
 /// Returns the reason for such a denial, or `None` for all other accesses.
 ///
-/// This check is needed because the gateway's RBAC role can be too wide. Older releases of Skiff
-/// gave the role more permissions, and a master of such a release adds them again. A newer master
-/// resets the role when it starts, but it serves requests for a moment before that.
+/// This check is needed because the gateway's stored RBAC role can be too wide. A master resets the
+/// role when it starts, but it serves requests for a moment before that.
 pub(super) fn unconditional_denial_reason(access: &Attributes<'_>) -> Option<&'static str> {
     match (access.group, access.resource, access.subresource, &*access.user.name) {
         ("", "secrets", "", USER) => {

@@ -8,6 +8,9 @@
 //! store. So before [`Authorizer::authorize`] denies a request, it waits briefly for the cache to
 //! catch up with this master's copy of the store. A client that has seen a new role on this master
 //! can therefore use it at once.
+//!
+//! The authorizers read objects as Rust types; see the module `typed`. An object that cannot be
+//! decoded grants nothing.
 
 pub mod aggregation;
 pub mod bootstrap;
@@ -18,6 +21,7 @@ pub mod node;
 pub mod policy_cache;
 pub mod rbac;
 pub mod review;
+pub(crate) mod typed;
 
 use std::{sync::Arc, time::Duration};
 

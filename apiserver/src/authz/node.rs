@@ -9,11 +9,15 @@
 
 use std::collections::{HashMap, HashSet};
 
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{
+    Container, LocalObjectReference, PersistentVolume, PersistentVolumeClaimSpec, Pod, PodSpec,
+    Volume,
+};
 use serde_json::Value;
-use skiff_api::untyped::items;
-use skiff_api::volume::{PROVISIONED_BY, home, is_built_in};
+use skiff_api::pod::{ephemeral_as_container, mirrored_uid, mountable_secrets};
+use skiff_api::volume::{PROVISIONED_BY, claim_name, home, is_built_in};
 
+use super::typed::{self, PodSettings, spec_of};
 use super::{Attributes, Decision};
 use crate::request::pod_identity;
 use crate::request::user::{NODES, UserInfo};
@@ -33,10 +37,10 @@ pub fn user_name(node: &str) -> String {
     format!("{NODE_USER_PREFIX}{node}")
 }
 
-/// Returns the name of the node that a pod is bound to. This runs for every status update, so it
-/// reads the JSON directly instead of decoding the pod.
+/// Returns the name of the node that a pod is bound to. Returns `None` if the pod is not bound, or
+/// if the pod cannot be decoded.
 pub(crate) fn node_of(pod: &Value) -> Option<&str> {
-    pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty())
+    PodSettings::of(pod).ok()?.node_name.filter(|node| !node.is_empty())
 }
 
 /// Identifies an object by its resource, namespace and name.
@@ -78,36 +82,47 @@ struct VolumeSecrets {
 impl NodeGraph {
     /// Updates the record of the objects that each node may read. Call it after a pod, a
     /// PersistentVolumeClaim or a PersistentVolume has changed. `object` is `None` if the object
-    /// was deleted.
+    /// was deleted. An object that cannot be decoded counts as deleted.
     pub fn apply(&mut self, resource: &str, namespace: &str, name: &str, object: Option<&Value>) {
-        let key = (namespace.to_owned(), name.to_owned());
         match resource {
-            "pods" => self.apply_pod(key, object),
+            "pods" => {
+                let pod: Option<Pod> =
+                    object.and_then(|pod| typed::decode_without_managed_fields(pod.clone()).ok());
+                self.apply_pod(namespace, name, pod.as_ref());
+            }
             "persistentvolumeclaims" => {
-                let volume = object.and_then(|claim| claim["spec"]["volumeName"].as_str());
-                match volume {
-                    Some(volume) => drop(self.volume_of_claim.insert(key, volume.to_owned())),
+                let key = (namespace.to_owned(), name.to_owned());
+                let spec: Option<PersistentVolumeClaimSpec> =
+                    object.and_then(|claim| typed::decode(spec_of(claim)).ok());
+                match spec.and_then(|spec| spec.volume_name) {
+                    Some(volume) => drop(self.volume_of_claim.insert(key, volume)),
                     None => drop(self.volume_of_claim.remove(&key)),
                 }
             }
-            "persistentvolumes" => self.apply_volume(name, object),
+            "persistentvolumes" => {
+                let volume: Option<PersistentVolume> = object
+                    .and_then(|volume| typed::decode_without_managed_fields(volume.clone()).ok());
+                self.apply_volume(name, volume.as_ref());
+            }
             _ => {}
         }
     }
 
-    fn apply_volume(&mut self, name: &str, volume: Option<&Value>) {
+    fn apply_volume(&mut self, name: &str, volume: Option<&PersistentVolume>) {
         self.secrets_of_volume.remove(name);
         self.built_in_volume_homes.remove(name);
         let Some(volume) = volume else { return };
         self.secrets_of_volume.insert(name.to_owned(), volume_secrets(volume));
-        if skiff_api::meta::annotation(volume, PROVISIONED_BY).is_some_and(is_built_in) {
-            let typed = skiff_codec::decode::<PersistentVolume>(volume).ok();
-            self.built_in_volume_homes
-                .insert(name.to_owned(), typed.as_ref().and_then(home).map(str::to_owned));
+        let annotations = volume.metadata.annotations.as_ref();
+        let provisioner = annotations.and_then(|annotations| annotations.get(PROVISIONED_BY));
+        if provisioner.is_some_and(|provisioner| is_built_in(provisioner)) {
+            self.built_in_volume_homes.insert(name.to_owned(), home(volume).map(str::to_owned));
         }
     }
 
-    fn apply_pod(&mut self, key: (String, String), pod: Option<&Value>) {
+    /// Replaces the references of one pod. `pod` is `None` if the pod was deleted.
+    pub(super) fn apply_pod(&mut self, namespace: &str, name: &str, pod: Option<&Pod>) {
+        let key = (namespace.to_owned(), name.to_owned());
         if let Some(old) = self.pods.remove(&key) {
             for object in old.objects {
                 let slot = (old.node.clone(), object);
@@ -120,14 +135,16 @@ impl NodeGraph {
             }
         }
         let Some(pod) = pod else { return };
-        let Some(node) = node_of(pod) else {
-            return;
-        };
+        let Some(spec) = &pod.spec else { return };
+        let Some(node) = spec.node_name.as_deref().filter(|node| !node.is_empty()) else { return };
         // Nodes create mirror pods themselves, so the references of a mirror pod must not give the
         // node any access.
-        let is_mirror = pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string();
-        let objects =
-            if is_mirror { HashSet::new() } else { objects_referenced_by_pod(pod, &key.0) };
+        let is_mirror = mirrored_uid(pod).is_some();
+        let objects = if is_mirror {
+            HashSet::new()
+        } else {
+            objects_referenced_by_pod(namespace, name, spec)
+        };
         let refs = PodReferences { node: node.to_owned(), objects };
         for object in &refs.objects {
             *self.reference_counts.entry((refs.node.clone(), object.clone())).or_default() += 1;
@@ -290,76 +307,108 @@ fn is_allowed_for_every_node(access: &Attributes<'_>) -> bool {
 }
 
 /// Whether a pod refers to any object that its node could then read.
-pub(crate) fn pod_refers_to_other_api_objects(pod: &Value) -> bool {
-    !objects_referenced_by_pod(pod, "").is_empty()
+pub(crate) fn pod_refers_to_other_api_objects(spec: &PodSpec) -> bool {
+    !objects_referenced_by_pod("", "", spec).is_empty()
 }
 
 /// Returns the Secrets, ConfigMaps, claims and the ServiceAccount that a pod refers to. They are
 /// all in `namespace`, which is the pod's namespace.
-fn objects_referenced_by_pod(pod: &Value, namespace: &str) -> HashSet<ObjectKey> {
-    let mut refs = HashSet::new();
-    let mut add_reference = |resource: &'static str, name: &Value| {
-        if let Some(name) = name.as_str().filter(|name| !name.is_empty()) {
-            refs.insert((resource, namespace.to_owned(), name.to_owned()));
+fn objects_referenced_by_pod(
+    namespace: &str,
+    pod_name: &str,
+    spec: &PodSpec,
+) -> HashSet<ObjectKey> {
+    let mut references = HashSet::new();
+    let mut add = |resource: &'static str, name: &str| {
+        if !name.is_empty() {
+            references.insert((resource, namespace.to_owned(), name.to_owned()));
         }
     };
-    let spec = &pod["spec"];
-    add_reference("serviceaccounts", &spec["serviceAccountName"]);
-    for secret in items(&spec["imagePullSecrets"]) {
-        add_reference("secrets", &secret["name"]);
+
+    add("serviceaccounts", spec.service_account_name.as_deref().unwrap_or_default());
+    for secret in spec.image_pull_secrets.iter().flatten() {
+        add("secrets", &secret.name);
     }
-    for list in ["containers", "initContainers", "ephemeralContainers"] {
-        for container in items(&spec[list]) {
-            for variable in items(&container["env"]) {
-                add_reference("secrets", &variable["valueFrom"]["secretKeyRef"]["name"]);
-                add_reference("configmaps", &variable["valueFrom"]["configMapKeyRef"]["name"]);
-            }
-            for source in items(&container["envFrom"]) {
-                add_reference("secrets", &source["secretRef"]["name"]);
-                add_reference("configmaps", &source["configMapRef"]["name"]);
-            }
+
+    let ephemeral: Vec<Container> =
+        spec.ephemeral_containers.iter().flatten().map(ephemeral_as_container).collect();
+    let init_containers = spec.init_containers.iter().flatten();
+    for container in init_containers.chain(&spec.containers).chain(&ephemeral) {
+        for secret in mountable_secrets::secrets_of_container(container) {
+            add("secrets", secret);
+        }
+        for config_map in config_maps_of_container(container) {
+            add("configmaps", config_map);
         }
     }
-    for volume in items(&spec["volumes"]) {
-        add_reference("secrets", &volume["secret"]["secretName"]);
-        add_reference("configmaps", &volume["configMap"]["name"]);
-        add_reference("persistentvolumeclaims", &Value::from(claim_name(pod, volume)));
-        for driver in ["csi", "flexVolume", "cephfs", "rbd", "iscsi", "scaleIO", "storageos"] {
-            for key in ["nodePublishSecretRef", "secretRef"] {
-                add_reference("secrets", &volume[driver][key]["name"]);
-            }
+
+    for volume in spec.volumes.iter().flatten() {
+        for secret in secrets_of_volume(volume) {
+            add("secrets", secret);
         }
-        add_reference("secrets", &volume["azureFile"]["secretName"]);
-        for source in items(&volume["projected"]["sources"]) {
-            add_reference("secrets", &source["secret"]["name"]);
-            add_reference("configmaps", &source["configMap"]["name"]);
+        for config_map in config_maps_of_volume(volume) {
+            add("configmaps", config_map);
+        }
+        if let Some(claim) = claim_name(pod_name, volume) {
+            add("persistentvolumeclaims", &claim);
         }
     }
-    refs
+    references
 }
 
-/// Returns the name of the PersistentVolumeClaim that a pod's volume uses, if it uses one.
-fn claim_name(pod: &Value, volume: &Value) -> Option<String> {
-    if volume["ephemeral"].is_object() {
-        return Some(format!("{}-{}", pod["metadata"]["name"].as_str()?, volume["name"].as_str()?));
-    }
-    volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned)
+/// Returns the names of the ConfigMaps that a container's environment variables come from.
+fn config_maps_of_container(container: &Container) -> impl Iterator<Item = &str> {
+    let variables = container.env.iter().flatten();
+    let keys =
+        variables.filter_map(|variable| variable.value_from.as_ref()?.config_map_key_ref.as_ref());
+    let sources = container.env_from.iter().flatten();
+    let whole = sources.filter_map(|source| source.config_map_ref.as_ref());
+    keys.map(|key| key.name.as_str()).chain(whole.map(|config_map| config_map.name.as_str()))
+}
+
+fn config_maps_of_volume(volume: &Volume) -> impl Iterator<Item = &str> {
+    let plain = volume.config_map.as_ref().map(|source| source.name.as_str());
+    let sources = volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
+    let projected = sources.filter_map(|source| Some(source.config_map.as_ref()?.name.as_str()));
+    plain.into_iter().chain(projected)
+}
+
+/// Returns the names of the Secrets that a volume contains, or that its driver needs on the node.
+fn secrets_of_volume(volume: &Volume) -> impl Iterator<Item = &str> {
+    let plain = [
+        volume.secret.as_ref().and_then(|source| source.secret_name.as_deref()),
+        volume.azure_file.as_ref().map(|source| source.secret_name.as_str()),
+    ];
+    let of_drivers: [Option<&LocalObjectReference>; 7] = [
+        volume.csi.as_ref().and_then(|source| source.node_publish_secret_ref.as_ref()),
+        volume.cephfs.as_ref().and_then(|source| source.secret_ref.as_ref()),
+        volume.flex_volume.as_ref().and_then(|source| source.secret_ref.as_ref()),
+        volume.iscsi.as_ref().and_then(|source| source.secret_ref.as_ref()),
+        volume.rbd.as_ref().and_then(|source| source.secret_ref.as_ref()),
+        volume.scale_io.as_ref().map(|source| &source.secret_ref),
+        volume.storageos.as_ref().and_then(|source| source.secret_ref.as_ref()),
+    ];
+    let of_drivers = of_drivers.into_iter().flatten().map(|secret| secret.name.as_str());
+    let sources = volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
+    let projected = sources.filter_map(|source| Some(source.secret.as_ref()?.name.as_str()));
+    plain.into_iter().flatten().chain(of_drivers).chain(projected)
 }
 
 /// Returns the claim of a PersistentVolume, and the Secrets that the volume's CSI driver needs on
 /// the node.
-fn volume_secrets(volume: &Value) -> VolumeSecrets {
-    let namespace_and_name = |reference: &Value| {
-        Some((reference["namespace"].as_str()?.to_owned(), reference["name"].as_str()?.to_owned()))
-    };
-    let keys = ["nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"];
-    VolumeSecrets {
-        claim: namespace_and_name(&volume["spec"]["claimRef"]).unwrap_or_default(),
-        secrets: keys
-            .iter()
-            .filter_map(|key| namespace_and_name(&volume["spec"]["csi"][key]))
-            .collect(),
+fn volume_secrets(volume: &PersistentVolume) -> VolumeSecrets {
+    let spec = volume.spec.as_ref();
+    let claim = spec.and_then(|spec| spec.claim_ref.as_ref());
+    let claim = claim.and_then(|claim| claim.namespace.clone().zip(claim.name.clone()));
+    let mut secrets = Vec::new();
+    if let Some(csi) = spec.and_then(|spec| spec.csi.as_ref()) {
+        let references =
+            [&csi.node_publish_secret_ref, &csi.node_stage_secret_ref, &csi.node_expand_secret_ref];
+        for secret in references.into_iter().flatten() {
+            secrets.extend(secret.namespace.clone().zip(secret.name.clone()));
+        }
     }
+    VolumeSecrets { claim: claim.unwrap_or_default(), secrets }
 }
 
 #[cfg(test)]
@@ -542,6 +591,15 @@ mod tests {
         assert_eq!(node_name(&UserInfo::new("system:node:n1", [])), None);
         assert_eq!(node_name(&UserInfo::new("system:node:", [NODES])), None);
         assert_eq!(node_name(&UserInfo::new("n1", [NODES])), None);
+    }
+
+    #[test]
+    fn a_pod_that_cannot_be_decoded_grants_nothing() {
+        let mut graph = graph();
+        let mut damaged = pod("n1");
+        damaged["spec"]["initContainers"] = json!("none");
+        graph.apply("pods", "a", "p", Some(&damaged));
+        assert!(!is_allowed(&graph, "n1", "get", "", "secrets", ("a", "pull")));
     }
 
     #[test]

@@ -9,8 +9,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use k8s_openapi::api::core::v1::Pod;
 use parking_lot::RwLock;
-use serde_json::Value;
 use skiff_store::{Entry, Event, KeyRange, Revision, Snapshot, Store, StoreError};
 use skiff_util::panics::{Work, catch};
 use tokio::sync::watch;
@@ -24,7 +24,6 @@ use super::{
 use crate::pki::revocation::storage::is_revocation_secret;
 use crate::request::user::MASTERS;
 use crate::stored::decode;
-use crate::stored::object::{self, FieldParseMode};
 use crate::stored::object_keys::split;
 
 const CLUSTER_ROLE_KEY_PREFIX: &str = "/rbac.authorization.k8s.io/clusterroles/";
@@ -64,7 +63,7 @@ impl AuthorizationState {
             (rbac::GROUP, _) => self.policy.apply(resource, namespace, name, object().as_ref()),
             ("", "pods") => {
                 let pod = entry.and_then(|entry| decode_bound_pod(entry));
-                self.nodes.apply(resource, namespace, name, pod.as_ref());
+                self.nodes.apply_pod(namespace, name, pod.as_ref());
             }
             ("", "persistentvolumeclaims" | "persistentvolumes") => {
                 self.nodes.apply(resource, namespace, name, object().as_ref());
@@ -74,19 +73,15 @@ impl AuthorizationState {
     }
 }
 
-/// Parses only those parts of a stored pod that can refer to other objects, such as Secrets. The
-/// pod's node is allowed to read these objects.
+/// Parses a stored pod directly into its type. This runs for every change of a pod, and is faster
+/// than building untyped JSON first.
 ///
 /// Returns `None` without parsing if the stored JSON does not contain `"nodeName"`. Such a pod has
 /// no node, so it does not affect the permissions of any node.
-fn decode_bound_pod(entry: &Entry) -> Option<Value> {
+fn decode_bound_pod(entry: &Entry) -> Option<Pod> {
     memchr::memmem::find(&entry.value, b"\"nodeName\"")?;
-    let wanted = |part: &str| match part {
-        "metadata" => FieldParseMode::WithoutLists,
-        "spec" => FieldParseMode::Everything,
-        _ => FieldParseMode::Nothing,
-    };
-    object::decode_top_level_fields(&entry.value, &wanted).ok()
+    let text = std::str::from_utf8(&entry.value).ok()?;
+    skiff_codec::parse_pod(text).ok()
 }
 
 /// Signals for the changes in the store that can take access away from a client.

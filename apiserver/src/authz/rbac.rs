@@ -6,11 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use k8s_openapi::api::rbac::v1::{self as api, AggregationRule};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skiff_api::untyped::items;
+use skiff_api::selector::{LabelSelector, SelectorError};
 
-use super::Attributes;
+use super::{Attributes, typed};
 use crate::request::user::UserInfo;
 
 /// API group of roles and bindings.
@@ -42,9 +43,31 @@ pub struct Rule {
     pub verbs: Vec<String>,
 }
 
-/// Deserializes a list of strings, and treats `null` as an empty list.
-fn list<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
-    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
+/// The fields of a Role or ClusterRole that determine its permissions.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct RoleFields {
+    #[serde(deserialize_with = "list")]
+    pub(crate) rules: Vec<Rule>,
+    pub(crate) aggregation_rule: Option<AggregationRule>,
+}
+
+/// The fields of a RoleBinding or ClusterRoleBinding that determine who gets which role.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct BindingFields {
+    pub(crate) role_ref: api::RoleRef,
+    #[serde(deserialize_with = "list")]
+    pub(crate) subjects: Vec<api::Subject>,
+}
+
+/// Deserializes a list, and treats `null` as an empty list.
+fn list<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
+where
+    D: serde::Deserializer<'de>,
+    T: Deserialize<'de>,
+{
+    Ok(Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default())
 }
 
 impl Rule {
@@ -100,13 +123,11 @@ pub enum RoleRef {
 }
 
 impl RoleRef {
-    /// Parses the field `roleRef` of a binding. Returns `None` if the name is missing or the kind
-    /// is unknown.
-    pub fn read(reference: &Value) -> Option<Self> {
-        let name = reference["name"].as_str()?.to_owned();
-        match reference["kind"].as_str()? {
-            "ClusterRole" => Some(Self::Cluster(name)),
-            "Role" => Some(Self::Namespaced(name)),
+    /// Converts the field `roleRef` of a binding. Returns `None` if the kind is unknown.
+    fn new(reference: api::RoleRef) -> Option<Self> {
+        match reference.kind.as_str() {
+            "ClusterRole" => Some(Self::Cluster(reference.name)),
+            "Role" => Some(Self::Namespaced(reference.name)),
             _ => None,
         }
     }
@@ -121,13 +142,13 @@ enum RoleBindingSubject {
 }
 
 impl RoleBindingSubject {
-    fn parse(subject: &Value, namespace: &str) -> Option<Self> {
-        let name = subject["name"].as_str()?.to_owned();
-        match subject["kind"].as_str()? {
+    fn new(subject: api::Subject, namespace: &str) -> Option<Self> {
+        let name = subject.name;
+        match subject.kind.as_str() {
             "User" => Some(Self::User(name)),
             "Group" => Some(Self::Group(name)),
             "ServiceAccount" => {
-                let namespace = subject["namespace"].as_str().unwrap_or(namespace);
+                let namespace = subject.namespace.as_deref().unwrap_or(namespace);
                 Some(Self::User(format!("system:serviceaccount:{namespace}:{name}")))
             }
             _ => None,
@@ -146,8 +167,8 @@ struct ClusterRole {
     rules: Vec<Rule>,
     labels: BTreeMap<String, String>,
     /// The label selectors of the role's `aggregationRule`. The list is empty if the role is not
-    /// aggregated.
-    selectors: Vec<Value>,
+    /// aggregated. An invalid selector selects no role.
+    selectors: Vec<Result<LabelSelector, SelectorError>>,
 }
 
 /// All RBAC roles and bindings, indexed by namespace and name. Cluster-scoped objects have an empty
@@ -163,16 +184,17 @@ pub struct Policy {
 
 impl Policy {
     /// Updates the policy for a role or binding that was created or changed. `object` is `None` if
-    /// the object was deleted. Other resources are ignored.
+    /// the object was deleted. An object that cannot be decoded counts as deleted. Other resources
+    /// are ignored.
     pub fn apply(&mut self, resource: &str, namespace: &str, name: &str, object: Option<&Value>) {
         let key = (namespace.to_owned(), name.to_owned());
         match resource {
-            "clusterroles" => match object {
-                Some(object) => drop(self.cluster_roles.insert(key.1, read_cluster_role(object))),
+            "clusterroles" => match object.and_then(read_cluster_role) {
+                Some(role) => drop(self.cluster_roles.insert(key.1, role)),
                 None => drop(self.cluster_roles.remove(name)),
             },
-            "roles" => match object {
-                Some(object) => drop(self.roles.insert(key, read_rules(object))),
+            "roles" => match object.and_then(|role| typed::decode::<RoleFields>(role).ok()) {
+                Some(role) => drop(self.roles.insert(key, role.rules)),
                 None => drop(self.roles.remove(&key)),
             },
             "clusterrolebindings" | "rolebindings" => {
@@ -285,10 +307,8 @@ impl Policy {
                 } else if visited.insert(next) {
                     to_visit.extend(names.iter().rev().copied().filter(|other| {
                         let labels = &self.cluster_roles[*other].labels;
-                        selected_role
-                            .selectors
-                            .iter()
-                            .any(|selector| selector_matches(selector, labels))
+                        let mut selectors = selected_role.selectors.iter().flatten();
+                        selectors.any(|selector| selector.matches_labels(Some(labels)))
                     }));
                 }
             }
@@ -330,54 +350,21 @@ impl Policy {
     }
 }
 
-/// Whether a label selector matches a set of labels.
-fn selector_matches(selector: &Value, labels: &BTreeMap<String, String>) -> bool {
-    let match_labels = selector["matchLabels"].as_object().into_iter().flatten();
-    let expressions = items(&selector["matchExpressions"]).iter();
-    match_labels
-        .into_iter()
-        .all(|(key, value)| labels.get(key).map(String::as_str) == value.as_str())
-        && expressions.into_iter().all(|expression| {
-            let value = labels.get(expression["key"].as_str().unwrap_or_default());
-            let is_listed = || {
-                let values = expression["values"].as_array();
-                value.is_some_and(|value| {
-                    values
-                        .is_some_and(|values| values.iter().any(|listed| listed == value.as_str()))
-                })
-            };
-            match expression["operator"].as_str() {
-                Some("In") => is_listed(),
-                Some("NotIn") => !is_listed(),
-                Some("Exists") => value.is_some(),
-                Some("DoesNotExist") => value.is_none(),
-                _ => false,
-            }
-        })
-}
-
-/// Parses the field `rules` of a role. A rule that cannot be parsed is skipped.
-pub fn read_rules(role: &Value) -> Vec<Rule> {
-    items(&role["rules"]).iter().filter_map(|rule| Rule::deserialize(rule).ok()).collect()
-}
-
-fn read_cluster_role(object: &Value) -> ClusterRole {
-    let labels = object["metadata"]["labels"]
-        .as_object()
-        .into_iter()
-        .flatten()
-        .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
-        .collect();
-    let selectors = object["aggregationRule"]["clusterRoleSelectors"].as_array().cloned();
-    ClusterRole { rules: read_rules(object), labels, selectors: selectors.unwrap_or_default() }
+fn read_cluster_role(object: &Value) -> Option<ClusterRole> {
+    let RoleFields { rules, aggregation_rule } = typed::decode::<RoleFields>(object).ok()?;
+    let labels = typed::decode_metadata(object).ok()?.labels.unwrap_or_default();
+    let selectors = aggregation_rule.and_then(|rule| rule.cluster_role_selectors);
+    let selectors = selectors.iter().flatten().map(LabelSelector::from_object).collect();
+    Some(ClusterRole { rules, labels, selectors })
 }
 
 fn read_binding(object: &Value, namespace: &str) -> Option<Binding> {
-    let subjects = items(&object["subjects"])
-        .iter()
-        .filter_map(|subject| RoleBindingSubject::parse(subject, namespace))
+    let BindingFields { role_ref, subjects } = typed::decode::<BindingFields>(object).ok()?;
+    let subjects = subjects
+        .into_iter()
+        .filter_map(|subject| RoleBindingSubject::new(subject, namespace))
         .collect();
-    Some(Binding { role: RoleRef::read(&object["roleRef"])?, subjects })
+    Some(Binding { role: RoleRef::new(role_ref)?, subjects })
 }
 
 /// Returns the two rules that together allow every request: one for all resources, and one for all

@@ -129,6 +129,22 @@ fn removing_a_binding_or_a_role_takes_effect() {
 }
 
 #[test]
+fn a_binding_or_a_role_that_cannot_be_decoded_grants_nothing() {
+    let dev = UserInfo::new("jane", ["dev"]);
+    let access = resource_access(&dev, "get", "pods", "a");
+    let damaged = json!({
+        "rules": [rule(&[""], &["pods"], &["get"]), { "verbs": "get" }],
+        "roleRef": { "kind": "ClusterRole", "name": "reader" },
+        "subjects": [{ "kind": "Group", "name": "dev" }, { "name": 1 }],
+    });
+    for (resource, name) in [("clusterrolebindings", "all-read"), ("clusterroles", "reader")] {
+        let mut policy = example_policy();
+        policy.apply(resource, "", name, Some(&damaged));
+        assert_eq!(policy.allows(&access), None, "{resource}");
+    }
+}
+
+#[test]
 fn paths_match_by_prefix_only_with_a_star() {
     let user = UserInfo::new("u", []);
     let path_access = |path: &'static str| Attributes {

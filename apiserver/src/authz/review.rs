@@ -1,10 +1,15 @@
 //! Handles the reviews with which clients check permissions: SubjectAccessReview,
 //! SelfSubjectAccessReview, LocalSubjectAccessReview and SelfSubjectRulesReview.
 
+use k8s_openapi::api::authorization::v1::{
+    ResourceAttributes, SelfSubjectRulesReviewSpec, SubjectAccessReviewSpec,
+};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use skiff_api::untyped::{Place as _, text};
+use skiff_api::untyped::Place as _;
 
 use super::rbac::{Rule, allow_all_rules};
+use super::typed::{self, spec_of};
 use super::{Attributes, Authorizer, Decision};
 use crate::error::ApiError;
 use crate::request::info::required_field_value;
@@ -21,27 +26,30 @@ impl Authorizer {
     /// Handles a SelfSubjectAccessReview, which checks whether the requesting user is allowed an
     /// access.
     pub async fn review_self(&self, user: &UserInfo, review: Value) -> Result<Value, ApiError> {
-        self.review_access(user, review).await
+        // The spec has the same fields as in a SubjectAccessReview, except for the user.
+        let spec: SubjectAccessReviewSpec = decode_spec(&review)?;
+        self.review_access(user, spec, review).await
     }
 
     /// Handles a SubjectAccessReview, which checks whether the user in the review's spec is allowed
     /// an access.
     pub async fn review_subject(&self, review: Value) -> Result<Value, ApiError> {
-        let spec = &review["spec"];
-        let name = text(&spec["user"]);
-        let groups: Vec<&str> =
-            spec["groups"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+        let spec: SubjectAccessReviewSpec = decode_spec(&review)?;
+        let name = spec.user.as_deref().unwrap_or_default();
+        let groups: Vec<&str> = spec.groups.iter().flatten().map(String::as_str).collect();
         if name.is_empty() && groups.is_empty() {
             return Err(ApiError::bad_request("at least one of user or group must be specified"));
         }
         let user = UserInfo::new(name, groups);
-        self.review_access(&user, review).await
+        self.review_access(&user, spec, review).await
     }
 
     /// Handles a LocalSubjectAccessReview, which checks whether the user in the review's spec is
     /// allowed an access in `namespace`.
     pub async fn review_local(&self, namespace: &str, review: Value) -> Result<Value, ApiError> {
-        if review["spec"]["resourceAttributes"]["namespace"] != namespace {
+        let spec: SubjectAccessReviewSpec = decode_spec(&review)?;
+        let reviewed_namespace = spec.resource_attributes.and_then(|resource| resource.namespace);
+        if reviewed_namespace.as_deref() != Some(namespace) {
             return Err(ApiError::bad_request(
                 "spec.resourceAttributes.namespace must match the namespace of the request",
             ));
@@ -49,33 +57,43 @@ impl Authorizer {
         self.review_subject(review).await
     }
 
-    async fn review_access(&self, user: &UserInfo, mut review: Value) -> Result<Value, ApiError> {
-        let decision = {
-            let resource = &review["spec"]["resourceAttributes"];
-            let path = &review["spec"]["nonResourceAttributes"];
-            if resource.is_object() == path.is_object() {
+    /// Decides whether `user` is allowed the access in `spec`, and writes the decision into the
+    /// status of `review`.
+    async fn review_access(
+        &self,
+        user: &UserInfo,
+        spec: SubjectAccessReviewSpec,
+        mut review: Value,
+    ) -> Result<Value, ApiError> {
+        let resource_request = spec.resource_attributes.is_some();
+        let (resource, path) = match (spec.resource_attributes, spec.non_resource_attributes) {
+            (Some(resource), None) => (resource, None),
+            (None, Some(url)) => {
+                (ResourceAttributes { verb: url.verb, ..ResourceAttributes::default() }, url.path)
+            }
+            _ => {
                 return Err(ApiError::bad_request(
                     "exactly one of nonResourceAttributes or resourceAttributes must be specified",
                 ));
             }
-            let given_attributes = if resource.is_object() { resource } else { path };
-            let selector = text(&resource["fieldSelector"]["rawSelector"]);
-            let node = required_field_value(selector, "spec.nodeName").unwrap_or_default();
-            self.authorize(&Attributes {
-                user,
-                verb: text(&given_attributes["verb"]),
-                group: text(&resource["group"]),
-                version: text(&resource["version"]),
-                resource: text(&resource["resource"]),
-                subresource: text(&resource["subresource"]),
-                namespace: text(&resource["namespace"]),
-                name: text(&resource["name"]),
-                node: &node,
-                path: text(&path["path"]),
-                resource_request: resource.is_object(),
-            })
-            .await
         };
+        let selector = resource.field_selector.and_then(|selector| selector.raw_selector);
+        let selector = selector.unwrap_or_default();
+        let node = required_field_value(&selector, "spec.nodeName").unwrap_or_default();
+        let access = Attributes {
+            user,
+            verb: resource.verb.as_deref().unwrap_or_default(),
+            group: resource.group.as_deref().unwrap_or_default(),
+            version: resource.version.as_deref().unwrap_or_default(),
+            resource: resource.resource.as_deref().unwrap_or_default(),
+            subresource: resource.subresource.as_deref().unwrap_or_default(),
+            namespace: resource.namespace.as_deref().unwrap_or_default(),
+            name: resource.name.as_deref().unwrap_or_default(),
+            node: &node,
+            path: path.as_deref().unwrap_or_default(),
+            resource_request,
+        };
+        let decision = self.authorize(&access).await;
         let (allowed, reason) = match decision {
             Decision::Allow(reason) => (true, reason),
             Decision::Deny(reason) => (false, reason),
@@ -93,8 +111,8 @@ impl Authorizer {
         user: &UserInfo,
         mut review: Value,
     ) -> Result<Value, ApiError> {
-        let Some(namespace) = review["spec"]["namespace"].as_str().filter(|name| !name.is_empty())
-        else {
+        let spec: SelfSubjectRulesReviewSpec = decode_spec(&review)?;
+        let Some(namespace) = spec.namespace.as_deref().filter(|name| !name.is_empty()) else {
             return Err(ApiError::bad_request("no namespace on request"));
         };
         let mut rules = self.policy_cache().policy(|policy| policy.rules_for(user, namespace));
@@ -121,4 +139,11 @@ impl Authorizer {
         );
         Ok(review)
     }
+}
+
+/// Decodes the spec of a review. This can fail only if a webhook has damaged the review.
+fn decode_spec<T: DeserializeOwned + Default>(review: &Value) -> Result<T, ApiError> {
+    typed::decode(spec_of(review)).map_err(|error| {
+        ApiError::bad_request(format!("cannot decode the spec of the review: {error}"))
+    })
 }

@@ -4,29 +4,23 @@ use std::collections::{BTreeSet, HashMap};
 
 use futures::future::{join_all, try_join_all};
 use http::Method;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use kube::Client;
 use serde_json::{Value, json};
 use skiff_api::meta;
-use skiff_api::untyped::{Place as _, items, text};
+use skiff_api::untyped::{Place as _, items};
 
 use super::spec::{AUTOUPDATE_ANNOTATION, BindingSpec, GROUP, RoleSpec};
 use super::{gateway, mesh, namespaced, policy, retired};
 use crate::authz::coverage::uncovered;
-use crate::authz::rbac::{Rule, read_rules};
+use crate::authz::rbac::{BindingFields, RoleFields, Rule};
+use crate::authz::typed;
 use crate::config::ServerMode;
 use crate::request::in_process::send_json_request;
 
-/// Creates and repairs all default roles and bindings. Safe to repeat.
-pub async fn ensure(client: &Client) -> Result<(), kube::Error> {
-    ensure_default_roles_and_bindings(client, ServerMode::Cluster).await
-}
-
-/// Like [`ensure`], but if the API server runs without a cluster (`Mode::Standalone`), Skiff's own
-/// `skiff:…` roles and bindings are left out.
-pub(crate) async fn ensure_default_roles_and_bindings(
-    client: &Client,
-    mode: ServerMode,
-) -> Result<(), kube::Error> {
+/// Creates and repairs all default roles and bindings. Safe to repeat. If the API server runs
+/// without a cluster, Skiff's own `skiff:…` roles and bindings are left out.
+pub(crate) async fn ensure(client: &Client, mode: ServerMode) -> Result<(), kube::Error> {
     let (roles, bindings) = policy();
     let mut desired = Vec::from_iter(roles.iter().map(RoleSpec::to_value));
     desired.extend(
@@ -88,65 +82,84 @@ async fn write_roles_and_bindings(
 
 /// Returns the URL path of the collection that contains a role or binding.
 fn collection_path(object: &Value) -> String {
-    let kind = text(&object["kind"]).to_ascii_lowercase();
+    let kind = kind_of(object).to_ascii_lowercase();
     match meta::namespace(object) {
         "" => format!("/apis/{GROUP}/v1/{kind}s"),
         namespace => format!("/apis/{GROUP}/v1/namespaces/{namespace}/{kind}s"),
     }
 }
 
+fn kind_of(object: &Value) -> &str {
+    meta::gvk(object).map_or("", |gvk| gvk.kind)
+}
+
 /// Returns a repaired copy of the `observed` role or binding, including any missing labels and
 /// annotations. Returns `None` if the object needs no repair.
 fn plan_repair_of_role_or_binding(desired: &Value, observed: &Value) -> Option<Value> {
-    let plan_kind =
-        if desired["roleRef"].is_object() { plan_role_binding_repair } else { plan_role_repair };
-    let mut repaired = plan_kind(desired, observed);
-    for field in ["labels", "annotations"] {
-        for (key, value) in desired["metadata"][field].as_object().into_iter().flatten() {
-            if observed["metadata"][field][key].is_null() && !is_autoupdate_disabled(observed) {
-                let repaired = repaired.get_or_insert_with(|| observed.clone());
-                repaired.put(&["metadata", field, key], value.clone());
-            }
+    let mut repaired = if kind_of(desired).ends_with("Binding") {
+        plan_role_binding_repair(desired, observed)
+    } else {
+        plan_role_repair(desired, observed)
+    };
+    if is_autoupdate_disabled(observed) {
+        return repaired;
+    }
+    let ObjectMeta { labels, annotations, .. } =
+        typed::decode_metadata(desired).unwrap_or_default();
+    for (key, value) in labels.into_iter().flatten() {
+        if meta::label(observed, &key).is_none() {
+            let repaired = repaired.get_or_insert_with(|| observed.clone());
+            repaired.put(&["metadata", "labels", &key], value);
+        }
+    }
+    for (key, value) in annotations.into_iter().flatten() {
+        if meta::annotation(observed, &key).is_none() {
+            let repaired = repaired.get_or_insert_with(|| observed.clone());
+            repaired.put(&["metadata", "annotations", &key], value);
         }
     }
     repaired
 }
 
 fn is_autoupdate_disabled(observed: &Value) -> bool {
-    observed["metadata"]["annotations"][AUTOUPDATE_ANNOTATION] == "false"
+    meta::annotation(observed, AUTOUPDATE_ANNOTATION) == Some("false")
 }
 
 /// Returns a repaired copy of the `observed` default role, or `None` if the role needs no repair.
-/// The repair adds the missing default rules. It also removes the rules that only earlier releases
-/// of Skiff had in this role.
+/// The repair adds the missing default rules. It also removes the retired rules.
 fn plan_role_repair(desired: &Value, observed: &Value) -> Option<Value> {
+    // A role that cannot be decoded grants nothing, so it is repaired like an empty role.
+    let desired_role: RoleFields = typed::decode(desired).unwrap_or_default();
+    let observed_role: RoleFields = typed::decode(observed).unwrap_or_default();
+    let desired_rules = desired_role.rules;
+    let observed_rules = observed_role.rules;
+
     // Every node can get the tokens of the gateway and the mesh. So their roles are reset to
     // exactly the desired rules, and added rules are removed.
     if [gateway::ROLE, mesh::ROLE].contains(&meta::name(desired)) {
         let mut repaired = observed.clone();
-        repaired.put(&["rules"], desired["rules"].clone());
-        return (read_rules(observed) != read_rules(desired)).then_some(repaired);
+        repaired.put(&["rules"], json!(desired_rules));
+        return (observed_rules != desired_rules).then_some(repaired);
     }
     if is_autoupdate_disabled(observed) {
         return None;
     }
     // The rules of an aggregated role come from the roles that it selects, so only its selectors
     // are repaired.
-    if desired["aggregationRule"].is_object() {
+    if let Some(aggregation) = desired_role.aggregation_rule {
+        let observed_selectors =
+            observed_role.aggregation_rule.and_then(|rule| rule.cluster_role_selectors);
+        let mut selectors: Vec<LabelSelector> = observed_selectors.unwrap_or_default();
+        let mut missing_selectors = aggregation.cluster_role_selectors.unwrap_or_default();
+        missing_selectors.retain(|selector| !selectors.contains(selector));
+        if missing_selectors.is_empty() {
+            return None;
+        }
+        selectors.extend(missing_selectors);
         let mut repaired = observed.clone();
-        let selectors_of =
-            |role: &Value| items(&role["aggregationRule"]["clusterRoleSelectors"]).to_vec();
-        let observed_selectors = selectors_of(observed);
-        let mut missing_selectors = selectors_of(desired);
-        missing_selectors.retain(|selector| !observed_selectors.contains(selector));
-        repaired.put(
-            &["aggregationRule", "clusterRoleSelectors"],
-            json!([observed_selectors, missing_selectors].concat()),
-        );
-        return (repaired != *observed).then_some(repaired);
+        repaired.put(&["aggregationRule", "clusterRoleSelectors"], json!(selectors));
+        return Some(repaired);
     }
-    let desired_rules = read_rules(desired);
-    let observed_rules = read_rules(observed);
     let retired = retired::retired_rules_of(meta::name(desired));
     let mut rules = observed_rules.clone();
     rules.retain(|rule| desired_rules.contains(rule) || !retired.contains(rule));
@@ -155,7 +168,7 @@ fn plan_role_repair(desired: &Value, observed: &Value) -> Option<Value> {
     };
     let missing_rules: Vec<Rule> = desired_rules.into_iter().filter(is_missing).collect();
     rules.extend(missing_rules);
-    if rules == observed_rules && !observed["aggregationRule"].is_object() {
+    if rules == observed_rules && observed_role.aggregation_rule.is_none() {
         return None;
     }
     let mut repaired = observed.clone();
@@ -171,23 +184,22 @@ fn plan_role_repair(desired: &Value, observed: &Value) -> Option<Value> {
 /// Returns a copy of the `observed` binding, with the missing subjects added. Returns `None` if the
 /// binding needs no repair.
 fn plan_role_binding_repair(desired: &Value, observed: &Value) -> Option<Value> {
+    let desired_binding: BindingFields = typed::decode(desired).ok()?;
+    let observed_binding: BindingFields = typed::decode(observed).ok()?;
     // The field `roleRef` is immutable. If it differs, a user has replaced the binding, so the
     // binding is left unchanged.
-    if is_autoupdate_disabled(observed) || observed["roleRef"] != desired["roleRef"] {
+    if is_autoupdate_disabled(observed) || observed_binding.role_ref != desired_binding.role_ref {
         return None;
     }
-    let empty = Vec::new();
-    let observed_subjects = observed["subjects"].as_array().unwrap_or(&empty);
-    let missing: Vec<&Value> = desired["subjects"]
-        .as_array()?
-        .iter()
-        .filter(|subject| !observed_subjects.contains(subject))
-        .collect();
-    if missing.is_empty() {
+    let mut subjects = observed_binding.subjects;
+    let mut missing_subjects = desired_binding.subjects;
+    missing_subjects.retain(|subject| !subjects.contains(subject));
+    if missing_subjects.is_empty() {
         return None;
     }
+    subjects.extend(missing_subjects);
     let mut repaired = observed.clone();
-    repaired.put(&["subjects"], json!(observed_subjects.iter().chain(missing).collect::<Vec<_>>()));
+    repaired.put(&["subjects"], json!(subjects));
     Some(repaired)
 }
 
@@ -242,8 +254,10 @@ mod tests {
 
     #[test]
     fn added_selectors_stay_in_aggregated_roles_only() {
-        let role_selecting =
-            |selectors: &[&str]| json!({"aggregationRule": {"clusterRoleSelectors": selectors}});
+        let role_selecting = |values: &[&str]| {
+            let selectors = values.iter().map(|value| json!({"matchLabels": {"part": value}}));
+            json!({"aggregationRule": {"clusterRoleSelectors": Vec::from_iter(selectors)}})
+        };
         assert_eq!(plan_role_repair(&role_selecting(&["a"]), &role_selecting(&["a", "b"])), None);
         assert_eq!(
             plan_role_repair(&role_selecting(&["a"]), &role_selecting(&["b"])),

@@ -5,7 +5,7 @@
 //! that manifests which refer to them work. `make compare` checks this. Skiff's additional
 //! permissions are in roles named `skiff:…`.
 //!
-//! [`ensure`] creates the missing objects. It also restores the missing rules of roles and the
+//! `ensure` creates the missing objects. It also restores the missing rules of roles and the
 //! missing subjects of bindings, and keeps whatever users have added. It does not change objects
 //! that have the annotation `rbac.authorization.kubernetes.io/autoupdate: "false"`. The roles of
 //! the gateway and the mesh are an exception: they are always reset.
@@ -24,8 +24,7 @@ mod user_roles;
 #[cfg(test)]
 mod tests;
 
-pub use self::ensure::ensure;
-pub(crate) use self::ensure::ensure_default_roles_and_bindings;
+pub(crate) use self::ensure::ensure;
 pub use self::spec::{BindingSpec, RoleSpec, Subject};
 
 use self::spec::{bind, path_rule, role, rule};

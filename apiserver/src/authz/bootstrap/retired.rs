@@ -1,5 +1,5 @@
-//! Lists the retired rules. Earlier releases of Skiff added these rules to Kubernetes' default
-//! roles, but Kubernetes does not have them.
+//! Lists the retired rules. A store may contain these rules in Kubernetes' default roles, although
+//! Kubernetes does not have them. They must not keep granting access.
 //!
 //! When a master starts, it removes a rule only if the rule is exactly equal to a retired rule. So
 //! rules that users have added are kept.
@@ -8,8 +8,8 @@ use super::spec::rule;
 use super::{controllers, user_roles};
 use crate::authz::rbac::Rule;
 
-/// The RBAC rules that must now be removed from default roles. Earlier releases of Skiff added
-/// them. Each row has the role's name, the verbs, the API groups and the resources.
+/// The RBAC rules that must be removed from default roles. Each row has the role's name, the verbs,
+/// the API groups and the resources.
 #[rustfmt::skip]
 const RETIRED_RULES: &[[&str; 4]] = &[
     ["system:controller:attachdetach-controller", "create delete get list patch watch", "storage.k8s.io", "volumeattachments"],
@@ -22,11 +22,11 @@ const RETIRED_RULES: &[[&str; 4]] = &[
     ["system:persistent-volume-provisioner", "create list patch update watch", "core", "events"],
 ];
 
-/// Returns the rules that must now be removed from `role`. Earlier releases added them.
+/// Returns the rules that must be removed from `role`.
 pub(super) fn retired_rules_of(role: &str) -> Vec<Rule> {
     match role {
-        // Earlier releases added Skiff's own rules to the following three Kubernetes roles. Those
-        // rules are now in separate roles named `skiff:…`.
+        // A stored copy of the following three roles may contain Skiff's own rules. These rules
+        // belong in separate roles named `skiff:…`.
         "system:kube-controller-manager" => controllers::skiff_controller_rules(),
         "system:aggregate-to-edit" => user_roles::skiff_edit_rules(),
         "system:aggregate-to-view" => user_roles::skiff_view_rules(),
