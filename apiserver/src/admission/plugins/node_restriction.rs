@@ -9,7 +9,7 @@ use k8s_openapi::api::storage::v1::CSIDriver;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use skiff_api::node::HOLLOW;
-use skiff_api::pod::{CONFIG_MIRROR, PREFERRED_POD_CIDRS};
+use skiff_api::pod::CONFIG_MIRROR;
 use skiff_api::untyped::Place as _;
 use skiff_api::volume::claim_name;
 use skiff_api::{gateway, mesh, meta};
@@ -19,10 +19,8 @@ use crate::admission::{Attributes, Operation, Plugin};
 use crate::authz::node::{node_name, node_of, pod_refers_to_other_api_objects};
 use crate::error::ApiError;
 use crate::request::user::UserInfo;
-use crate::stored::node_ranges::pod_cidrs;
 
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
-const POD_CIDR_FIELDS: [&str; 2] = ["podCIDR", "podCIDRs"];
 const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 
 pub(crate) struct NodeRestriction;
@@ -31,14 +29,10 @@ impl Plugin for NodeRestriction {
     fn mutate(&self, request: &Attributes<'_>, object: &mut Value) -> Result<(), ApiError> {
         match node_name(request.user) {
             Some(node) if request.creates("", "pods") => {
-                set_mirror_pod_owner(request, node, object)?
+                set_mirror_pod_owner(request, node, object)
             }
-            Some(_) if request.creates("", "nodes") => {
-                turn_pod_cidrs_into_preference(request, object)
-            }
-            _ => {}
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
@@ -107,27 +101,6 @@ fn set_mirror_pod_owner(
         pod.put(&["metadata", "ownerReferences"], owners);
     }
     Ok(())
-}
-
-/// A node that registers itself may specify pod CIDRs in its spec. This function removes them from
-/// the spec, and stores them in an annotation. There they are only a preference for the controller
-/// that assigns CIDRs.
-///
-/// A node must not choose its CIDRs freely, because all other nodes route these ranges to it. But
-/// rejecting the request would lock out the agents of Skiff's second release, which specify their
-/// CIDRs.
-fn turn_pod_cidrs_into_preference(request: &Attributes<'_>, node: &mut Value) {
-    let requested = Vec::from_iter(pod_cidrs(node).iter().map(ToString::to_string)).join(",");
-    if let Some(spec) = node.get_mut("spec").and_then(Value::as_object_mut) {
-        spec.retain(|field, _| !POD_CIDR_FIELDS.contains(&field.as_str()));
-    }
-    if !requested.is_empty() {
-        request.recorder.warn(format!(
-            "spec.podCIDR: the node gets the requested range {requested} only if that range is \
-             a free part of the cluster CIDR"
-        ));
-        node.put(&["metadata", "annotations", PREFERRED_POD_CIDRS], requested);
-    }
 }
 
 fn check_node_may_write_pod(
@@ -216,7 +189,7 @@ fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Res
     let has_projected_volume =
         spec.volumes.iter().flatten().any(|volume| volume.projected.is_some());
     request.reject_request_unless_allowed(
-        !has_projected_volume && !pod_refers_to_other_api_objects(object),
+        !has_projected_volume && !pod_refers_to_other_api_objects(&spec),
         || format!("node {node:?} can not create pods that reference API objects"),
     )?;
     request.reject_request_unless_allowed(!owners.is_empty(), || {
@@ -239,7 +212,10 @@ fn check_node_may_write_node_object(
     let old = request.decode_metadata(request.old_object_or_null())?;
     let new = request.decode_metadata(object)?;
     match request.operation {
-        Operation::Create => {}
+        Operation::Create => {
+            let spec: NodeSpec = request.decode_spec(object)?;
+            check_pod_cidr(request, node, &NodeSpec::default(), &spec)?;
+        }
         Operation::Update => {
             check_node_spec(request, node, object)?;
             request.reject_request_unless_allowed(
@@ -265,17 +241,30 @@ fn check_node_spec(request: &Attributes<'_>, node: &str, object: &Value) -> Resu
         old.taints.iter().flatten().eq(new.taints.iter().flatten()),
         || format!("node {node:?} is not allowed to modify taints"),
     )?;
-    // Only the first assignment of `podCIDR` is checked here, because validation already rejects a
-    // change of an assigned `podCIDR`.
-    let has_pod_cidr =
-        |spec: &NodeSpec| spec.pod_cidr.as_ref().is_some_and(|cidr| !cidr.is_empty());
-    request.reject_request_unless_allowed(has_pod_cidr(&old) || !has_pod_cidr(&new), || {
-        format!("node {node:?} is not allowed to set its podCIDR; the master assigns it")
-    })?;
+    check_pod_cidr(request, node, &old, &new)?;
     request.reject_request_unless_allowed(
         new.unschedulable == Some(true) || old.unschedulable != Some(true),
         || format!("node {node:?} is not allowed to uncordon itself"),
     )
+}
+
+/// A node must not choose its own pod CIDRs, because all other nodes route these ranges to it.
+///
+/// Only the first assignment is checked here, because validation already rejects a change of an
+/// assigned `podCIDR`.
+fn check_pod_cidr(
+    request: &Attributes<'_>,
+    node: &str,
+    old: &NodeSpec,
+    new: &NodeSpec,
+) -> Result<(), ApiError> {
+    let has_pod_cidr = |spec: &NodeSpec| {
+        let mut cidrs = spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten());
+        cidrs.any(|cidr| !cidr.is_empty())
+    };
+    request.reject_request_unless_allowed(has_pod_cidr(old) || !has_pod_cidr(new), || {
+        format!("node {node:?} is not allowed to set its podCIDR; the master assigns it")
+    })
 }
 
 /// Whether a node could attract additional pods by setting its own label `label` to `value`. That
