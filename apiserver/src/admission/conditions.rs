@@ -3,10 +3,10 @@
 //! Match conditions are CEL expressions. After the rules of a webhook or policy have matched a
 //! request, the conditions decide whether the webhook or policy really applies.
 
+use k8s_openapi::api::admissionregistration::v1::MatchCondition;
 use serde_json::Value;
 use skiff_api::catalogue::Resource;
 use skiff_api::expressions::admission::{self, Data, Options, Scope};
-use skiff_api::untyped::items;
 use skiff_cel::MATCH_CONDITIONS_LIMIT;
 
 use super::expressions::{EvaluationError, Expression, ExpressionInput};
@@ -17,16 +17,16 @@ use super::{Attributes, review};
 pub(crate) struct MatchConditions(Vec<Expression>);
 
 impl MatchConditions {
-    /// Compiles the field `matchConditions`. If `has_params` is true, the expressions may read the
-    /// parameters of their policy.
-    pub(crate) fn compile(conditions: &Value, has_params: bool) -> Self {
-        if items(conditions).is_empty() {
+    /// Compiles the field `matchConditions`. `declared` says whether the expressions may read the
+    /// parameters of their policy. They can never read its variables.
+    pub(crate) fn compile(conditions: &[MatchCondition], declared: &Options) -> Self {
+        if conditions.is_empty() {
             return Self::default();
         }
-        let options = Options { params: has_params, authorizer: true, ..Options::default() };
+        let options = Options { params: declared.params, authorizer: true, ..Options::default() };
         let env = admission::env(&options);
-        let compile = |condition: &Value| Expression::compile(&env, &condition["expression"]);
-        Self(items(conditions).iter().map(compile).collect())
+        let compile = |condition: &MatchCondition| Expression::compile(&env, &condition.expression);
+        Self(conditions.iter().map(compile).collect())
     }
 
     /// Whether all conditions are true for a request. The conditions see the request's objects in
@@ -91,8 +91,12 @@ mod tests {
             ),
         ];
         for (sources, expected) in cases {
-            let list = sources.iter().map(|source| json!({"name": "c", "expression": source}));
-            let conditions = MatchConditions::compile(&list.collect(), false);
+            let condition = |source: &&str| MatchCondition {
+                name: "c".to_owned(),
+                expression: (*source).to_owned(),
+            };
+            let list = Vec::from_iter(sources.iter().map(condition));
+            let conditions = MatchConditions::compile(&list, &Options::default());
             let result = conditions.evaluate(Data { object: Some(&object), ..Data::default() });
             assert_eq!(
                 result.map_err(|error| error.to_string()),

@@ -37,9 +37,6 @@ pub(crate) enum EvaluationError {
     /// The cost budget that the expressions share is used up.
     #[error("{}", Fault::OutOfBudget)]
     Budget,
-    /// The policy's parameters cannot be found.
-    #[error("{0}")]
-    Params(String),
     /// The patch that a mutating policy produced cannot be applied to the object.
     #[error("error applying patch: {0}")]
     Patch(String),
@@ -50,15 +47,14 @@ pub(crate) enum EvaluationError {
 }
 
 impl Expression {
-    /// Compiles the CEL expression in the JSON string `source`.
+    /// Compiles the CEL expression `source`.
     ///
     /// A compilation error is kept and reported when the expression is evaluated. Validation
-    /// rejects most such errors when a policy or webhook is written. But an older version of Skiff
-    /// may have stored an invalid expression.
-    pub(super) fn compile(env: &Env, source: &Value) -> Self {
-        let source = source.as_str().unwrap_or_default().to_owned();
-        let program = env.compile(&source).map_err(|error| format!("compilation error: {error}"));
-        Self { source, program }
+    /// rejects most such errors when a policy or webhook is written. But a stored object may still
+    /// contain an invalid expression.
+    pub(super) fn compile(env: &Env, source: &str) -> Self {
+        let program = env.compile(source).map_err(|error| format!("compilation error: {error}"));
+        Self { source: source.to_owned(), program }
     }
 
     pub(super) fn evaluate_cel<'a>(

@@ -5,16 +5,14 @@
 //! a request for another API version of the same kind. The webhook or policy then receives the
 //! object in the version that the rule specifies.
 
+use k8s_openapi::api::admissionregistration::v1::{MatchResources, NamedRuleWithOperations};
 use serde_json::Value;
 use skiff_api::catalogue::{self, Resource};
 use skiff_api::selector::{LabelSelector, SelectorError};
-use skiff_api::untyped::items;
 
+use super::configurations::GROUP;
 use super::{Attributes, Operation};
 use crate::error::{ApiError, internal};
-
-/// The API group of webhook configurations and admission policies.
-const GROUP: &str = "admissionregistration.k8s.io";
 
 /// The rules and label selectors that select the requests for a webhook or a policy.
 #[derive(Debug)]
@@ -59,22 +57,20 @@ pub(crate) fn is_exempt_from_policies(request: &Attributes<'_>) -> bool {
 }
 
 impl RequestMatcher {
-    /// Parses the rules and selectors of a webhook, of a policy's `matchConstraints`, or of a
-    /// binding's `matchResources`.
-    pub(crate) fn parse(value: &Value) -> Self {
-        let rules = |field: &str| items(&value[field]).iter().map(Rule::parse).collect::<Vec<_>>();
-        let selector = |field: &str| match &value[field] {
-            Value::Null => Ok(LabelSelector::default()),
-            selector => LabelSelector::from_value(selector),
-        };
-        let mut included_rules = rules("rules");
-        included_rules.extend(rules("resourceRules"));
+    /// Creates a matcher from the rules and selectors of a webhook, from a policy's
+    /// `matchConstraints`, or from a binding's `matchResources`. A missing selector matches every
+    /// object.
+    pub(crate) fn new(resources: MatchResources) -> Self {
+        let rules = resources.resource_rules.unwrap_or_default();
+        let exclude_rules = resources.exclude_resource_rules.unwrap_or_default();
+        let namespace_selector = resources.namespace_selector.unwrap_or_default();
+        let object_selector = resources.object_selector.unwrap_or_default();
         Self {
-            rules: included_rules,
-            exclude_rules: rules("excludeResourceRules"),
-            is_exact: value["matchPolicy"] == "Exact",
-            namespace_selector: selector("namespaceSelector"),
-            object_selector: selector("objectSelector"),
+            rules: rules.into_iter().map(Rule::new).collect(),
+            exclude_rules: exclude_rules.into_iter().map(Rule::new).collect(),
+            is_exact: resources.match_policy.as_deref() == Some("Exact"),
+            namespace_selector: LabelSelector::from_object(&namespace_selector),
+            object_selector: LabelSelector::from_object(&object_selector),
         }
     }
 
@@ -165,17 +161,14 @@ impl RequestMatcher {
 }
 
 impl Rule {
-    fn parse(value: &Value) -> Self {
-        let texts = |field: &str| {
-            items(&value[field]).iter().filter_map(Value::as_str).map(str::to_owned).collect()
-        };
+    fn new(rule: NamedRuleWithOperations) -> Self {
         Self {
-            operations: texts("operations"),
-            groups: texts("apiGroups"),
-            versions: texts("apiVersions"),
-            resources: texts("resources"),
-            names: texts("resourceNames"),
-            scope: value["scope"].as_str().map(str::to_owned),
+            operations: rule.operations.unwrap_or_default(),
+            groups: rule.api_groups.unwrap_or_default(),
+            versions: rule.api_versions.unwrap_or_default(),
+            resources: rule.resources.unwrap_or_default(),
+            names: rule.resource_names.unwrap_or_default(),
+            scope: rule.scope,
         }
     }
 

@@ -21,6 +21,7 @@
 
 pub(crate) mod cel_policy;
 pub(crate) mod conditions;
+mod configurations;
 mod conversion;
 mod expressions;
 pub(crate) mod matching;
@@ -39,6 +40,7 @@ use skiff_api::catalogue::{FieldError, Resource};
 use skiff_api::untyped::Place as _;
 
 use crate::authz::policy_cache::PolicyCache;
+use crate::authz::typed::PodSettings;
 use crate::authz::{self, Decision};
 use crate::config::ServerMode;
 use crate::error::ApiError;
@@ -433,7 +435,9 @@ impl Chain {
     /// controller may be about to create it. If the ServiceAccount is still missing afterwards, the
     /// ServiceAccount plug-in rejects the pod.
     async fn await_service_account(&self, namespace: &str, pod: &Value) {
-        let name = plugins::service_account::service_account_name(pod);
+        // The plug-ins reject a pod that cannot be decoded.
+        let Ok(settings) = PodSettings::of(pod) else { return };
+        let name = plugins::service_account::service_account_name(&settings);
         let exists = || self.objects.entry("", "serviceaccounts", namespace, name).is_some();
         if exists() || self.objects.entry("", "namespaces", "", namespace).is_none() {
             return;

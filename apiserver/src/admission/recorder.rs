@@ -15,10 +15,6 @@ const MAX_WARNING_BYTES: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub struct Recorder(Mutex<WarningsAndAuditAnnotations>);
 
-// `Recorder` is unwind safe in Skiff's released API, but the mutex of `parking_lot` is not. This
-// impl keeps the API compatible.
-impl std::panic::RefUnwindSafe for Recorder {}
-
 #[derive(Debug, Default)]
 struct WarningsAndAuditAnnotations {
     warnings: Vec<String>,

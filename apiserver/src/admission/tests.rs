@@ -638,3 +638,79 @@ async fn a_service_account_limits_every_use_of_secrets() {
         assert_refusal(&refusal_of(&chain, place, Some(&orphan), &pod).await, expected, &pod);
     }
 }
+
+#[tokio::test]
+async fn an_object_that_cannot_be_decoded_denies_the_request() {
+    let metadata = json!({"namespace": "a", "name": "damaged"});
+    let range = json!({"metadata": metadata, "spec": {"limits": "none"}});
+    let metadata = json!({"name": "damaged"});
+    let class = json!({"metadata": metadata, "globalDefault": "yes"});
+    let webhooks = json!({"metadata": metadata, "webhooks": [{"rules": "all"}]});
+    let binding = json!({"metadata": metadata, "spec": {"validationActions": "Deny"}});
+    for damaged in [
+        ("", "limitranges", range),
+        ("scheduling.k8s.io", "priorityclasses", class),
+        (configurations::GROUP, "mutatingwebhookconfigurations", webhooks.clone()),
+        (configurations::GROUP, "validatingwebhookconfigurations", webhooks),
+        (configurations::GROUP, "validatingadmissionpolicybindings", binding),
+    ] {
+        let objects = [namespace("a", false), service_account("default"), damaged.clone()];
+        let chain = chain_with_objects(&objects).await;
+        let refusal = refusal_of(&chain, ("a", "pods"), None, &pod()).await;
+        assert_refusal(&refusal, "cannot decode", &damaged.2);
+    }
+}
+
+#[tokio::test]
+async fn a_namespace_in_the_phase_terminating_gets_no_new_objects() {
+    let mut dying = namespace("a", false);
+    dying.2["status"] = json!({"phase": "Terminating"});
+    let chain = chain_with_objects(&[dying]).await;
+    let refusal = refusal_of(&chain, ("a", "configmaps"), None, &json!({})).await;
+    assert!(refusal.contains("is being terminated"), "{refusal}");
+}
+
+#[tokio::test]
+async fn a_pod_inherits_from_its_account_and_the_default_priority_class() {
+    let mut account = service_account("default");
+    account.2["imagePullSecrets"] = json!([{"name": "inherited"}]);
+    let class = json!({
+        "metadata": {"name": "low"}, "globalDefault": true, "value": 7, "preemptionPolicy": "Never",
+    });
+    let class = ("scheduling.k8s.io", "priorityclasses", class);
+    let chain = chain_with_objects(&[namespace("a", false), account, class]).await;
+    let jane = UserInfo::new("jane", []);
+    for (own, expected) in [(Value::Null, "inherited"), (json!([{"name": "own"}]), "own")] {
+        let mut pod = pod();
+        pod["spec"]["imagePullSecrets"] = own;
+        let pod = admit(&chain, &jane, &create_pod_request("a"), None, pod).await.unwrap();
+        assert_eq!(pod["spec"]["imagePullSecrets"], json!([{"name": expected}]));
+        assert_eq!(pod["spec"]["priorityClassName"], "low");
+        assert_eq!(pod["spec"]["priority"], 7);
+        assert_eq!(pod["spec"]["preemptionPolicy"], "Never");
+    }
+}
+
+#[tokio::test]
+async fn a_limit_range_bounds_containers_and_claims() {
+    let limits = json!([
+        {"type": "Container", "max": {"cpu": "1"}, "default": {"cpu": "1"}},
+        {"type": "PersistentVolumeClaim", "max": {"storage": "1Gi"}},
+    ]);
+    let range = json!({"metadata": {"namespace": "a", "name": "r"}, "spec": {"limits": limits}});
+    let objects = [namespace("a", false), service_account("default"), ("", "limitranges", range)];
+    let chain = chain_with_objects(&objects).await;
+
+    let greedy = json!([{"name": "c", "resources": {"limits": {"cpu": "2"}}}]);
+    let large = json!({"requests": {"storage": "2Gi"}});
+    for (resource, spec, expected) in [
+        ("pods", json!({"containers": [{"name": "c"}]}), ""),
+        ("pods", json!({"containers": greedy}), "but limit is 2"),
+        ("pods", json!({"initContainers": greedy}), "but limit is 2"),
+        ("persistentvolumeclaims", json!({"resources": large}), "but request is 2Gi"),
+    ] {
+        let object = json!({"spec": spec});
+        let refusal = refusal_of(&chain, ("a", resource), None, &object).await;
+        assert_refusal(&refusal, expected, &object);
+    }
+}

@@ -1,17 +1,18 @@
-//! Decodes objects into Rust types for the plug-ins that decide about access.
+//! Lets the plug-ins read objects as Rust types. If an object cannot be decoded, the request is
+//! rejected.
 //!
-//! Untyped JSON is dangerous for such checks. A misspelt field is null in both the old and the new
-//! object, so a check would see the field as unchanged. With types, a misspelt field does not
-//! compile. If an object cannot be decoded, the request is rejected.
+//! The module `authz::typed` explains why, and when to use a view instead of a whole type. A
+//! plug-in that changes an object still writes to the JSON, so that no other field changes.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::Deserialize as _;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde::de::value::MapDeserializer;
 use serde_json::Value;
+use skiff_api::quota::Usage;
 use skiff_api::{account, meta};
 
 use super::Attributes;
+use crate::authz::typed::{self, PodSettings, ResourceList, spec_of};
 use crate::error::ApiError;
 
 impl<'a> Attributes<'a> {
@@ -21,35 +22,38 @@ impl<'a> Attributes<'a> {
         self.old.unwrap_or(&Value::Null)
     }
 
-    /// Decodes a whole object into the type `T`. JSON `null` gives `T::default()`.
+    /// Decodes an object, or a part of an object. JSON `null` gives `T::default()`.
     pub(super) fn decode<T: DeserializeOwned + Default>(
         &self,
         object: &Value,
     ) -> Result<T, ApiError> {
-        if object.is_null() {
-            return Ok(T::default());
-        }
-        skiff_codec::decode(object).map_err(|_| self.undecodable_error())
+        typed::decode(object).map_err(|_| self.undecodable_error())
     }
 
-    /// Decodes only the object's `spec`. Each new type `T` adds a decoder to the binary, so use
-    /// this method only for small types.
+    /// Decodes only the object's `spec`.
     pub(super) fn decode_spec<T: DeserializeOwned + Default>(
         &self,
         object: &Value,
     ) -> Result<T, ApiError> {
-        self.decode(&object["spec"])
+        self.decode(spec_of(object))
     }
 
-    /// Decodes only the object's metadata. `managedFields` is skipped, because it makes up most of
-    /// the metadata.
+    /// Decodes only the object's metadata, and skips `managedFields`.
     pub(super) fn decode_metadata(&self, object: &Value) -> Result<ObjectMeta, ApiError> {
-        let metadata = &object["metadata"];
-        let Some(fields) = metadata.as_object() else { return self.decode(metadata) };
-        let fields = fields.iter().map(|(name, value)| (name.as_str(), value));
-        let fields = fields.filter(|(name, _)| *name != "managedFields");
-        ObjectMeta::deserialize(MapDeserializer::new(fields))
-            .map_err(|_: serde_json::Error| self.undecodable_error())
+        typed::decode_metadata(object).map_err(|_| self.undecodable_error())
+    }
+
+    /// Reads some fields into a struct that can borrow its strings from `object`.
+    pub(super) fn view<'v, T: Deserialize<'v> + Default>(
+        &self,
+        object: &'v Value,
+    ) -> Result<T, ApiError> {
+        typed::view(object).map_err(|_| self.undecodable_error())
+    }
+
+    /// Reads the fields of a pod's spec that several plug-ins need.
+    pub(super) fn pod_settings<'v>(&self, pod: &'v Value) -> Result<PodSettings<'v>, ApiError> {
+        PodSettings::of(pod).map_err(|_| self.undecodable_error())
     }
 
     /// Reads another object from the store and decodes it. Returns `None` if the object does not
@@ -65,16 +69,23 @@ impl<'a> Attributes<'a> {
         object.map(|object| self.decode_without_managed_fields(object)).transpose()
     }
 
-    /// Decodes a stored object. `managedFields` is skipped, because its timestamps are stored
-    /// exactly as a client sent them and may not be decodable.
+    /// Reads all objects of a kind in `namespace` from the store, and decodes them.
+    pub(super) fn decode_stored_objects<T: DeserializeOwned + Default>(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+    ) -> Result<Vec<T>, ApiError> {
+        let objects = self.objects.list(group, resource, namespace);
+        objects.into_iter().map(|object| self.decode_without_managed_fields(object)).collect()
+    }
+
+    /// Decodes an object that the caller has read from the store.
     pub(super) fn decode_without_managed_fields<T: DeserializeOwned + Default>(
         &self,
-        mut object: Value,
+        object: Value,
     ) -> Result<T, ApiError> {
-        if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-            metadata.remove("managedFields");
-        }
-        self.decode(&object)
+        typed::decode_without_managed_fields(object).map_err(|_| self.undecodable_error())
     }
 
     /// Whether the request's namespace belongs to an account of `skiff user`.
@@ -95,4 +106,11 @@ impl<'a> Attributes<'a> {
 /// Returns the value of the label `key`, or `None` if the object does not have this label.
 pub(super) fn label<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     metadata.labels.as_ref()?.get(key).map(String::as_str)
+}
+
+/// Parses the amounts in a list of resources. Malformed amounts are left out, but the API server
+/// accepts no object that contains one.
+pub(super) fn parse_amounts(resources: Option<&ResourceList>) -> Usage {
+    let amounts = resources.into_iter().flatten();
+    amounts.filter_map(|(name, amount)| Some((name.clone(), amount.0.parse().ok()?))).collect()
 }

@@ -25,6 +25,7 @@ pub(super) use self::time_limit::TimeSlice;
 use self::time_limit::run_with_time_limit;
 use self::validating::Validations;
 use super::Attributes;
+use super::configurations::GROUP;
 use super::conversion::WebhookConversions;
 use super::reinvocation::ReinvocationState;
 use crate::error::ApiError;
@@ -34,7 +35,7 @@ use crate::extensions::crds::KindRegistry;
 /// check uses the kinds that the policy matches. Records the problems in the policy's status. Does
 /// nothing for other resources.
 pub(crate) fn add_type_check_status(kinds: &KindRegistry, resource: &Resource, policy: &mut Value) {
-    if (resource.group, resource.plural) != (source::GROUP, "validatingadmissionpolicies") {
+    if (resource.group, resource.plural) != (GROUP, "validatingadmissionpolicies") {
         return;
     }
     let checked =
@@ -78,7 +79,7 @@ impl AdmissionPolicies {
         object: &mut Value,
         round: &mut ReinvocationState,
     ) -> Result<(), ApiError> {
-        let Some(current) = self.mutating.current_policies(request) else { return Ok(()) };
+        let Some(current) = self.mutating.current_policies(request)? else { return Ok(()) };
         let work =
             mutating::run_mutating_policies(&current, &self.conversions, request, object, round);
         run_with_time_limit(request.recorder, work).await
@@ -91,7 +92,7 @@ impl AdmissionPolicies {
         request: &Attributes<'_>,
         object: Option<&Value>,
     ) -> Result<(), ApiError> {
-        let Some(current) = self.validating.current_policies(request) else { return Ok(()) };
+        let Some(current) = self.validating.current_policies(request)? else { return Ok(()) };
         let work =
             validating::run_validating_policies(&current, &self.conversions, request, object);
         run_with_time_limit(request.recorder, work).await

@@ -1,13 +1,14 @@
 //! Evaluates MutatingAdmissionPolicies, which change an object before it is validated.
 
+use k8s_openapi::api::admissionregistration::v1beta1 as api;
 use serde_json::Value;
 use skiff_api::catalogue::Resource;
 use skiff_api::expressions::admission::{self, Data, Options, Scope};
 use skiff_api::managed::{FieldTypes, Type, overlay};
 use skiff_api::messages::DENIED;
+use skiff_api::meta;
 use skiff_api::patch::{PatchError, apply_json};
 use skiff_api::shape::Struct;
-use skiff_api::untyped::items;
 use skiff_cel::OBJECT_LIMIT;
 
 use super::TimeSlice;
@@ -42,21 +43,23 @@ enum Mutation {
 }
 
 impl PolicyRules for Mutations {
-    fn compile(spec: &Value, options: &Options) -> Self {
+    type Spec = api::MutatingAdmissionPolicySpec;
+
+    fn compile(spec: Self::Spec, options: &Options) -> Self {
         let env = admission::env(&Options { authorizer: true, messages: true, ..options.clone() });
-        let mutation = |mutation: &Value| match mutation["patchType"].as_str() {
-            Some("JSONPatch") => {
-                let source = &mutation["jsonPatch"]["expression"];
-                Mutation::Patch(Expression::compile(&env, source))
-            }
-            _ => {
-                let source = &mutation["applyConfiguration"]["expression"];
-                Mutation::Apply(Expression::compile(&env, source))
+        let compile =
+            |source: Option<String>| Expression::compile(&env, &source.unwrap_or_default());
+        let mutation = |mutation: api::Mutation| {
+            if mutation.patch_type == "JSONPatch" {
+                Mutation::Patch(compile(mutation.json_patch.and_then(|patch| patch.expression)))
+            } else {
+                let source = mutation.apply_configuration.and_then(|apply| apply.expression);
+                Mutation::Apply(compile(source))
             }
         };
         Self {
-            mutations: items(&spec["mutations"]).iter().map(mutation).collect(),
-            allows_reinvocation: spec["reinvocationPolicy"] == "IfNeeded",
+            mutations: spec.mutations.into_iter().flatten().map(mutation).collect(),
+            allows_reinvocation: spec.reinvocation_policy.as_deref() == Some("IfNeeded"),
         }
     }
 }
@@ -151,12 +154,9 @@ impl PolicyEvaluation<'_, Mutations> {
     /// Returns an ID made from the names of the policy, the binding and the parameter object. The
     /// ID is unique among all policy evaluations for one request.
     fn id(&self) -> String {
-        let text = |field: &str| {
-            let value = self.params.as_ref().and_then(|params| params["metadata"][field].as_str());
-            value.unwrap_or_default().to_owned()
-        };
-        let names = [&self.policy.name, &self.binding.name, &text("namespace"), &text("name")];
-        names.map(String::as_str).join("/")
+        let namespace = self.params.as_ref().map_or("", meta::namespace);
+        let name = self.params.as_ref().map_or("", meta::name);
+        format!("{}/{}/{namespace}/{name}", self.policy.name, self.binding.name)
     }
 }
 

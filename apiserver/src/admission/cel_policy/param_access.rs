@@ -3,16 +3,22 @@
 //!
 //! Without this check, a user could write a policy whose messages reveal any Secret.
 
+use k8s_openapi::api::admissionregistration::v1::{
+    ParamKind, ValidatingAdmissionPolicyBindingSpec, ValidatingAdmissionPolicySpec,
+};
 use serde_json::Value;
 use skiff_api::catalogue::{FieldError, FieldReason};
 
-use super::source::GROUP;
+use super::params::find_param_resource;
+use crate::admission::configurations::GROUP;
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
 use crate::request::user::MASTERS;
 
 pub(in crate::admission) struct ParamAccess;
 
+// Mutating policies and their bindings refer to parameters with the same fields as validating
+// ones, so this plug-in decodes both as the validating types.
 impl Plugin for ParamAccess {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
         let info = request.info;
@@ -23,81 +29,87 @@ impl Plugin for ParamAccess {
         {
             return Ok(());
         }
-        let user = &request.user.name;
-        let (field, problem) = match info.resource.as_str() {
+        match info.resource.as_str() {
             "validatingadmissionpolicies" | "mutatingadmissionpolicies" => {
-                let kind = &object["spec"]["paramKind"];
-                if kind.is_null() || is_spec_field_unchanged(request, object, "paramKind") {
-                    return Ok(());
-                }
-                let (group, plural) = param_group_and_resource(request, kind);
-                if request.user_has_permission("get", &group, &plural, "", "*") {
-                    return Ok(());
-                }
-                let text = |field: &str| kind[field].as_str().unwrap_or_default();
-                let problem = format!(
-                    "user {user} must have \"get\" permission on all objects of the referenced \
-                     paramKind (kind={}, apiVersion={})",
-                    text("kind"),
-                    text("apiVersion")
-                );
-                ("spec.paramKind", problem)
+                check_policy(request, object)
             }
             "validatingadmissionpolicybindings" | "mutatingadmissionpolicybindings" => {
-                let reference = &object["spec"]["paramRef"];
-                if reference.is_null()
-                    || is_spec_field_unchanged(request, object, "paramRef")
-                        && is_spec_field_unchanged(request, object, "policyName")
-                {
-                    return Ok(());
-                }
-                let text = |field: &str| reference[field].as_str().unwrap_or_default();
-                let policy = object["spec"]["policyName"].as_str().unwrap_or_default();
-                let policies = info.resource.replace("policybindings", "policies");
-                let policy = request.objects.get(GROUP, &policies, "", policy);
-                let (group, plural) = param_group_and_resource(
-                    request,
-                    policy.as_ref().map_or(&Value::Null, |policy| &policy["spec"]["paramKind"]),
-                );
-                let verb = if reference["selector"].is_object() { "list" } else { "get" };
-                if request.user_has_permission(
-                    verb,
-                    &group,
-                    &plural,
-                    text("namespace"),
-                    text("name"),
-                ) {
-                    return Ok(());
-                }
-                let problem = format!(
-                    "user {user} does not have {verb:?} permission on the object referenced by \
-                     paramRef"
-                );
-                ("spec.paramRef", problem)
+                check_binding(request, object)
             }
-            _ => return Ok(()),
-        };
-        let error = FieldError {
-            field: field.to_owned(),
-            reason: FieldReason::Forbidden,
-            value: Value::Null,
-            detail: problem,
-        };
-        Err(request.invalid(vec![error]))
+            _ => Ok(()),
+        }
     }
 }
 
-fn is_spec_field_unchanged(request: &Attributes<'_>, object: &Value, field: &str) -> bool {
-    request.old.is_some_and(|old| old["spec"][field] == object["spec"][field])
+/// Rejects a new or changed `paramKind`, unless the user may read all objects of that kind.
+fn check_policy(request: &Attributes<'_>, policy: &Value) -> Result<(), ApiError> {
+    let Some(kind) = param_kind_of(request, policy)? else { return Ok(()) };
+    if param_kind_of(request, request.old_object_or_null())?.as_ref() == Some(&kind) {
+        return Ok(());
+    }
+    let (group, plural) = param_group_and_resource(request, &kind);
+    if request.user_has_permission("get", group, plural, "", "*") {
+        return Ok(());
+    }
+    let problem = format!(
+        "user {} must have \"get\" permission on all objects of the referenced paramKind \
+         (kind={}, apiVersion={})",
+        request.user.name,
+        kind.kind.unwrap_or_default(),
+        kind.api_version.unwrap_or_default()
+    );
+    Err(forbidden_field_error(request, "spec.paramKind", problem))
+}
+
+/// Rejects a new or changed reference to parameters, unless the user may read these objects.
+fn check_binding(request: &Attributes<'_>, binding: &Value) -> Result<(), ApiError> {
+    let old: ValidatingAdmissionPolicyBindingSpec =
+        request.decode_spec(request.old_object_or_null())?;
+    let new: ValidatingAdmissionPolicyBindingSpec = request.decode_spec(binding)?;
+    let Some(reference) = &new.param_ref else { return Ok(()) };
+    if old.param_ref == new.param_ref && old.policy_name == new.policy_name {
+        return Ok(());
+    }
+
+    let policies = request.info.resource.replace("policybindings", "policies");
+    let policy_name = new.policy_name.as_deref().unwrap_or_default();
+    let policy = request.objects.get(GROUP, &policies, "", policy_name).unwrap_or_default();
+    let kind = param_kind_of(request, &policy)?.unwrap_or_default();
+    let (group, plural) = param_group_and_resource(request, &kind);
+
+    let verb = if reference.selector.is_some() { "list" } else { "get" };
+    let namespace = reference.namespace.as_deref().unwrap_or_default();
+    let name = reference.name.as_deref().unwrap_or_default();
+    if request.user_has_permission(verb, group, plural, namespace, name) {
+        return Ok(());
+    }
+    let user = &request.user.name;
+    let problem = format!(
+        "user {user} does not have {verb:?} permission on the object referenced by paramRef"
+    );
+    Err(forbidden_field_error(request, "spec.paramRef", problem))
+}
+
+fn param_kind_of(request: &Attributes<'_>, policy: &Value) -> Result<Option<ParamKind>, ApiError> {
+    Ok(request.decode_spec::<ValidatingAdmissionPolicySpec>(policy)?.param_kind)
 }
 
 /// Returns the API group and the plural resource name of a `paramKind`. If the kind is unknown,
 /// returns `*` for both, so that the user needs the permission for all resources.
-fn param_group_and_resource(request: &Attributes<'_>, kind: &Value) -> (String, String) {
-    let text = |field: &str| kind[field].as_str().unwrap_or_default();
-    let (group, version) = text("apiVersion").split_once('/').unwrap_or(("", text("apiVersion")));
-    match request.kinds.find_kind(group, version, text("kind")) {
-        Some(resource) => (resource.group.to_owned(), resource.plural.to_owned()),
-        None => ("*".to_owned(), "*".to_owned()),
-    }
+fn param_group_and_resource(
+    request: &Attributes<'_>,
+    kind: &ParamKind,
+) -> (&'static str, &'static str) {
+    let resource = find_param_resource(request, kind);
+    resource.map_or(("*", "*"), |resource| (resource.group, resource.plural))
+}
+
+fn forbidden_field_error(request: &Attributes<'_>, field: &str, detail: String) -> ApiError {
+    let error = FieldError {
+        field: field.to_owned(),
+        reason: FieldReason::Forbidden,
+        value: Value::Null,
+        detail,
+    };
+    request.invalid(vec![error])
 }

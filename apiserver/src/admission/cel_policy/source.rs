@@ -4,29 +4,36 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use serde_json::{Value, json};
+use k8s_openapi::api::admissionregistration::v1::{
+    NamedRuleWithOperations, ParamKind, ValidatingAdmissionPolicyBindingSpec,
+    ValidatingAdmissionPolicySpec,
+};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use skiff_api::catalogue::Resource;
 use skiff_api::expressions::admission::Options;
-use skiff_api::untyped::{Place as _, items};
+use skiff_api::meta;
 use skiff_cel::{CompileError, Program};
 
 use super::TimeSlice;
 use super::params::{self, ParamRef};
 use crate::admission::Attributes;
 use crate::admission::conditions::MatchConditions;
+use crate::admission::configurations::{Configuration, Configurations};
 use crate::admission::conversion::WebhookConversions;
 use crate::admission::matching::{RequestMatcher, is_exempt_from_policies};
+use crate::authz::typed::{self, spec_of};
 use crate::error::ApiError;
-use crate::stored::parsed::ParsedObjects;
-
-pub(super) const GROUP: &str = "admissionregistration.k8s.io";
 
 /// The rules of an admission policy: the mutations of a mutating policy, or the validations of a
 /// validating policy.
 pub(super) trait PolicyRules {
+    /// The type of the policy's `spec`.
+    type Spec: DeserializeOwned + Default;
+
     /// Compiles the rules in a policy's `spec`. `options` declares the parameters and variables
     /// that the expressions may use.
-    fn compile(spec: &Value, options: &Options) -> Self;
+    fn compile(spec: Self::Spec, options: &Options) -> Self;
 }
 
 /// An admission policy whose CEL expressions are compiled. `R` contains its mutations or
@@ -41,7 +48,7 @@ pub(super) struct Policy<R> {
     pub(super) rules: R,
     matcher: RequestMatcher,
     /// The API version and kind of the policy's parameter objects, if the policy has parameters.
-    param_kind: Option<(String, String)>,
+    param_kind: Option<ParamKind>,
 }
 
 /// A policy binding, which applies an admission policy to some requests.
@@ -73,8 +80,8 @@ pub(super) struct ConfigError<'p, R> {
 
 /// Reads either the mutating or the validating policies, and their bindings, from the store.
 pub(super) struct PolicySource<R> {
-    policies: ParsedObjects<Policy<R>>,
-    bindings: ParsedObjects<AdmissionPolicyBinding>,
+    policies: Configurations<Policy<R>>,
+    bindings: Configurations<AdmissionPolicyBinding>,
 }
 
 /// The policies and bindings that existed at the time of a request.
@@ -84,26 +91,26 @@ pub(super) struct CurrentPolicies<R> {
 }
 
 impl<R: PolicyRules> PolicySource<R> {
-    pub(super) fn new(policies: &str, bindings: &str) -> Self {
-        Self {
-            policies: ParsedObjects::new(GROUP, policies, Policy::parse),
-            bindings: ParsedObjects::new(GROUP, bindings, AdmissionPolicyBinding::parse),
-        }
+    pub(super) fn new(policies: &'static str, bindings: &'static str) -> Self {
+        Self { policies: Configurations::new(policies), bindings: Configurations::new(bindings) }
     }
 
     /// Reads the current policies and bindings from the store. Returns `None` if the request is
     /// exempt from policies, or if there are no policies or no bindings.
-    pub(super) fn current_policies(&self, request: &Attributes<'_>) -> Option<CurrentPolicies<R>> {
+    pub(super) fn current_policies(
+        &self,
+        request: &Attributes<'_>,
+    ) -> Result<Option<CurrentPolicies<R>>, ApiError> {
         if request.already_reviewed || is_exempt_from_policies(request) {
-            return None;
+            return Ok(None);
         }
         let snapshot = request.objects.store().snapshot();
-        let bindings = self.bindings.read(&snapshot);
+        let bindings = self.bindings.read(&snapshot)?;
         if bindings.is_empty() {
-            return None;
+            return Ok(None);
         }
-        let policies = self.policies.read(&snapshot);
-        (!policies.is_empty()).then_some(CurrentPolicies { policies, bindings })
+        let policies = self.policies.read(&snapshot)?;
+        Ok((!policies.is_empty()).then_some(CurrentPolicies { policies, bindings }))
     }
 }
 
@@ -182,11 +189,9 @@ impl<'p, R> PendingPolicyEvaluations<'p, R> {
                 return Some(next);
             };
             // Without a `paramKind` or a `paramRef`, there are no parameters to look up.
-            let Some((api_version, kind)) = &policy.param_kind else { return Some(next) };
+            let Some(kind) = &policy.param_kind else { return Some(next) };
             let Some(reference) = &binding.param_ref else { return Some(next) };
-            let lookup =
-                params::find_param_objects(conversions, request, api_version, kind, reference)
-                    .await;
+            let lookup = params::find_param_objects(conversions, request, kind, reference).await;
             let param_objects = match lookup {
                 Ok(param_objects) => param_objects,
                 Err(error) => {
@@ -203,56 +208,59 @@ impl<'p, R> PendingPolicyEvaluations<'p, R> {
     }
 }
 
-impl<R: PolicyRules> Policy<R> {
-    pub(super) fn parse(policy: &Value) -> Self {
-        let spec = &policy["spec"];
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let param_kind = spec["paramKind"].as_object();
-        let mut options = Options { params: param_kind.is_some(), ..Options::default() };
+impl<R: PolicyRules> Configuration for Policy<R> {
+    fn parse(policy: &Value) -> serde_json::Result<Self> {
+        // Apart from its rules, a mutating policy has the same fields as a validating policy.
+        let spec: ValidatingAdmissionPolicySpec = typed::decode(spec_of(policy))?;
+        let spec_with_rules: R::Spec = typed::decode(spec_of(policy))?;
+
+        let mut options = Options { params: spec.param_kind.is_some(), ..Options::default() };
         let mut variables = Vec::new();
-        for variable in items(&spec["variables"]) {
-            let name = text(&variable["name"]);
-            let program = options.declare(&name, variable["expression"].as_str().unwrap_or(""));
-            variables.push((name, program));
+        for variable in spec.variables.unwrap_or_default() {
+            let program = options.declare(&variable.name, &variable.expression);
+            variables.push((variable.name, program));
         }
-        Self {
-            name: text(&policy["metadata"]["name"]),
-            ignores_failure: spec["failurePolicy"] == "Ignore",
-            conditions: MatchConditions::compile(&spec["matchConditions"], options.params),
+        let conditions = spec.match_conditions.unwrap_or_default();
+        Ok(Self {
+            name: meta::name(policy).to_owned(),
+            ignores_failure: spec.failure_policy.as_deref() == Some("Ignore"),
+            conditions: MatchConditions::compile(&conditions, &options),
             variables,
-            rules: R::compile(spec, &options),
-            matcher: RequestMatcher::parse(&spec["matchConstraints"]),
-            param_kind: param_kind.map(|_| {
-                let kind = &spec["paramKind"];
-                (text(&kind["apiVersion"]), text(&kind["kind"]))
-            }),
-        }
+            rules: R::compile(spec_with_rules, &options),
+            matcher: RequestMatcher::new(spec.match_constraints.unwrap_or_default()),
+            param_kind: spec.param_kind,
+        })
     }
 }
 
-impl AdmissionPolicyBinding {
-    fn parse(binding: &Value) -> Self {
-        let spec = &binding["spec"];
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let mut resources = spec["matchResources"].clone();
-        let matcher = resources.is_object().then(|| {
-            if items(&resources["resourceRules"]).is_empty() {
-                // A binding without resource rules applies to every resource that its policy
-                // matches.
-                let all = json!([{
-                    "operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"],
-                    "resources": ["*/*"],
-                }]);
-                resources.put(&["resourceRules"], all);
+impl Configuration for AdmissionPolicyBinding {
+    fn parse(binding: &Value) -> serde_json::Result<Self> {
+        // The binding of a mutating policy has the same fields, except for `validationActions`.
+        let spec: ValidatingAdmissionPolicyBindingSpec = typed::decode(spec_of(binding))?;
+        let matcher = spec.match_resources.map(|mut resources| {
+            // A binding without resource rules applies to every resource that its policy matches.
+            if resources.resource_rules.as_ref().is_none_or(Vec::is_empty) {
+                resources.resource_rules = Some(vec![rule_for_all_resources()]);
             }
-            RequestMatcher::parse(&resources)
+            RequestMatcher::new(resources)
         });
-        Self {
-            name: text(&binding["metadata"]["name"]),
-            actions: items(&spec["validationActions"]).iter().map(text).collect(),
-            policy_name: text(&spec["policyName"]),
+        Ok(Self {
+            name: meta::name(binding).to_owned(),
+            actions: spec.validation_actions.unwrap_or_default(),
+            policy_name: spec.policy_name.unwrap_or_default(),
             matcher,
-            param_ref: spec["paramRef"].is_object().then(|| ParamRef::parse(&spec["paramRef"])),
-        }
+            param_ref: spec.param_ref.map(ParamRef::new),
+        })
+    }
+}
+
+fn rule_for_all_resources() -> NamedRuleWithOperations {
+    let only = |pattern: &str| Some(vec![pattern.to_owned()]);
+    NamedRuleWithOperations {
+        operations: only("*"),
+        api_groups: only("*"),
+        api_versions: only("*"),
+        resources: only("*/*"),
+        ..NamedRuleWithOperations::default()
     }
 }

@@ -5,11 +5,11 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
 use http::StatusCode;
+use k8s_openapi::api::admissionregistration::v1 as api;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Resource;
 use skiff_api::expressions::admission::{self, Data, Options, Scope};
 use skiff_api::messages::DENIED;
-use skiff_api::untyped::items;
 use skiff_cel::OBJECT_LIMIT;
 
 use super::source::{
@@ -45,8 +45,8 @@ type DenialReason = (StatusCode, &'static str);
 
 const INVALID: DenialReason = (StatusCode::UNPROCESSABLE_ENTITY, "Invalid");
 
-fn parse_denial_reason(name: &Value) -> DenialReason {
-    match name.as_str() {
+fn parse_denial_reason(name: Option<&str>) -> DenialReason {
+    match name {
         Some("Forbidden") => (StatusCode::FORBIDDEN, "Forbidden"),
         Some("Unauthorized") => (StatusCode::UNAUTHORIZED, "Unauthorized"),
         Some("RequestEntityTooLarge") => (StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge"),
@@ -55,27 +55,27 @@ fn parse_denial_reason(name: &Value) -> DenialReason {
 }
 
 impl PolicyRules for Validations {
-    fn compile(spec: &Value, options: &Options) -> Self {
+    type Spec = api::ValidatingAdmissionPolicySpec;
+
+    fn compile(spec: Self::Spec, options: &Options) -> Self {
         let message_env = admission::env(options);
         let env = admission::env(&Options { authorizer: true, ..options.clone() });
-        let validation = |rule: &Value| {
-            let message = &rule["messageExpression"];
-            let has_expression = message.as_str().is_some_and(|text| !text.trim().is_empty());
+        let validation = |rule: api::Validation| {
+            let message_source = rule.message_expression.filter(|text| !text.trim().is_empty());
             Validation {
-                expression: Expression::compile(&env, &rule["expression"]),
-                message: rule["message"].as_str().unwrap_or_default().trim().to_owned(),
-                message_expression: has_expression
-                    .then(|| Expression::compile(&message_env, message)),
-                reason: parse_denial_reason(&rule["reason"]),
+                expression: Expression::compile(&env, &rule.expression),
+                message: rule.message.unwrap_or_default().trim().to_owned(),
+                message_expression: message_source
+                    .map(|source| Expression::compile(&message_env, &source)),
+                reason: parse_denial_reason(rule.reason.as_deref()),
             }
         };
-        let annotation = |rule: &Value| {
-            let key = rule["key"].as_str().unwrap_or_default().to_owned();
-            (key, Expression::compile(&env, &rule["valueExpression"]))
+        let annotation = |rule: api::AuditAnnotation| {
+            (rule.key, Expression::compile(&env, &rule.value_expression))
         };
         Self {
-            validations: items(&spec["validations"]).iter().map(validation).collect(),
-            annotations: items(&spec["auditAnnotations"]).iter().map(annotation).collect(),
+            validations: spec.validations.into_iter().flatten().map(validation).collect(),
+            annotations: spec.audit_annotations.into_iter().flatten().map(annotation).collect(),
         }
     }
 }
@@ -341,9 +341,10 @@ impl ValidationReport {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admission::configurations::Configuration as _;
 
     fn evaluate(spec: Value, object: &Value) -> PolicyOutcome {
-        let policy = Policy::<Validations>::parse(&json!({ "spec": spec }));
+        let policy = Policy::<Validations>::parse(&json!({ "spec": spec })).unwrap();
         policy.evaluate(&Data {
             object: Some(object),
             variables: &policy.variables,

@@ -6,9 +6,9 @@
 //!
 //! A Service may keep or remove the external IPs that it already has.
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::ServiceSpec;
 use serde_json::Value;
-use skiff_api::account::{NO_EXTERNAL_IPS, external_ips};
+use skiff_api::account::NO_EXTERNAL_IPS;
 
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
@@ -43,12 +43,11 @@ impl Plugin for DenyExternalIpsOfAccounts {
 
 /// Returns the first external IP that the request adds to a Service.
 fn added_external_ip(request: &Attributes<'_>, object: &Value) -> Result<Option<String>, ApiError> {
-    let writes_service = request.is_write() && request.is_for("", "services");
-    // Most Services have no external IPs, and need not be decoded.
-    if !writes_service || object.pointer("/spec/externalIPs").is_none() {
+    if !request.is_write() || !request.is_for("", "services") {
         return Ok(None);
     }
-    let old: Service = request.decode(request.old_object_or_null())?;
-    let new: Service = request.decode(object)?;
-    Ok(external_ips(&new).iter().find(|ip| !external_ips(&old).contains(ip)).cloned())
+    let old: ServiceSpec = request.decode_spec(request.old_object_or_null())?;
+    let new: ServiceSpec = request.decode_spec(object)?;
+    let old_ips = old.external_ips.unwrap_or_default();
+    Ok(new.external_ips.into_iter().flatten().find(|ip| !old_ips.contains(ip)))
 }

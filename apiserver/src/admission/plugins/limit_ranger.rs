@@ -3,13 +3,17 @@
 //!
 //! Unlike in Kubernetes, no defaults are filled in when a pod is resized.
 
+use k8s_openapi::api::core::v1::{LimitRangeItem, LimitRangeSpec, ResourceRequirements};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_api::messages::{RATIO_PER, USAGE_PER};
 use skiff_api::quantity::Quantity;
-use skiff_api::untyped::{Place as _, items, text};
+use skiff_api::untyped::{Place as _, text};
 use skiff_api::{meta, quota};
 
+use crate::admission::typed::parse_amounts;
 use crate::admission::{Attributes, Operation, Plugin, containers_mut};
+use crate::authz::typed::{ResourceList, spec_of};
 use crate::error::ApiError;
 
 /// The pod annotation that lists the requests and limits that got default values. Kubernetes has
@@ -21,15 +25,21 @@ const DEFAULTS_ANNOTATION: &str = "kubernetes.io/limit-ranger";
 const CONTAINER_LISTS: [(&str, &str); 2] =
     [("containers", "container"), ("initContainers", "init container")];
 
-/// One tuple for resource requests, and one for resource limits. Each tuple contains three names:
-///
-/// 1. the field in a container's `resources`;
-/// 2. the LimitRange field that contains the default values;
-/// 3. the word in the pod annotation `kubernetes.io/limit-ranger`.
-const REQUEST_AND_LIMIT_FIELDS: [(&str, &str, &str); 2] =
-    [("requests", "defaultRequest", "request"), ("limits", "default", "limit")];
-
 pub(crate) struct LimitRanger;
+
+/// A view of the containers in a pod's spec.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Containers {
+    containers: Option<Vec<WithResources>>,
+    init_containers: Option<Vec<WithResources>>,
+}
+
+/// A view of a container, or of a claim's spec.
+#[derive(Default, Deserialize)]
+struct WithResources {
+    resources: Option<ResourceRequirements>,
+}
 
 impl Plugin for LimitRanger {
     fn mutate(&self, request: &Attributes<'_>, pod: &mut Value) -> Result<(), ApiError> {
@@ -37,21 +47,25 @@ impl Plugin for LimitRanger {
             return Ok(());
         }
         let mut applied_defaults = Vec::new();
-        for range in request.objects.list("", "limitranges", &request.info.namespace) {
-            for limit in
-                items(&range["spec"]["limits"]).iter().filter(|limit| limit["type"] == "Container")
-            {
-                for (list, container_type) in CONTAINER_LISTS {
-                    for container in containers_mut(pod, list) {
-                        for (field, defaults_field, word) in REQUEST_AND_LIMIT_FIELDS {
-                            let filled =
-                                fill_in_default_resources(container, field, &limit[defaults_field]);
-                            if !filled.is_empty() {
-                                let name = text(&container["name"]);
-                                let filled = filled.join(", ");
-                                applied_defaults
-                                    .push(format!("{filled} {word} for {container_type} {name}"));
-                            }
+        for limit in limits_of_namespace(request)? {
+            if limit.type_ != "Container" {
+                continue;
+            }
+            // Each tuple has the field in a container's `resources`, its default values, and the
+            // word for the annotation.
+            let fields = [
+                ("requests", limit.default_request.unwrap_or_default(), "request"),
+                ("limits", limit.default.unwrap_or_default(), "limit"),
+            ];
+            for (list, container_type) in CONTAINER_LISTS {
+                for container in containers_mut(pod, list) {
+                    for (field, defaults, word) in &fields {
+                        let filled = fill_in_default_resources(container, field, defaults);
+                        if !filled.is_empty() {
+                            let name = text(&container["name"]);
+                            let filled = filled.join(", ");
+                            applied_defaults
+                                .push(format!("{filled} {word} for {container_type} {name}"));
                         }
                     }
                 }
@@ -76,24 +90,18 @@ impl Plugin for LimitRanger {
             return Ok(());
         }
         let mut messages = Vec::new();
-        for range in request.objects.list("", "limitranges", &request.info.namespace) {
-            for limit in items(&range["spec"]["limits"]) {
-                match (limit["type"].as_str(), is_claim) {
-                    (Some("Container"), false) => {
-                        let lists = ["containers", "initContainers"];
-                        for container in lists.iter().flat_map(|list| items(&object["spec"][*list]))
-                        {
-                            messages.extend(limit_violations(limit, &container["resources"]));
-                        }
-                    }
-                    (Some("Pod"), false) => {
-                        messages.extend(limit_violations(limit, &total_pod_resources(object)))
-                    }
-                    (Some("PersistentVolumeClaim"), true) => {
-                        messages.extend(limit_violations(limit, &object["spec"]["resources"]));
-                    }
-                    _ => {}
+        for limit in limits_of_namespace(request)? {
+            let limited = match limit.type_.as_str() {
+                "Container" if !is_claim => resources_of_containers(request, object)?,
+                "Pod" if !is_claim => vec![request.decode(&total_pod_resources(object))?],
+                "PersistentVolumeClaim" if is_claim => {
+                    let spec: WithResources = request.view(spec_of(object))?;
+                    vec![spec.resources.unwrap_or_default()]
                 }
+                _ => continue,
+            };
+            for resources in &limited {
+                messages.extend(limit_violations(&limit, resources));
             }
         }
         match messages.as_slice() {
@@ -104,27 +112,48 @@ impl Plugin for LimitRanger {
     }
 }
 
+/// Returns the items of all LimitRanges in the request's namespace.
+fn limits_of_namespace(request: &Attributes<'_>) -> Result<Vec<LimitRangeItem>, ApiError> {
+    let mut limits = Vec::new();
+    for range in request.objects.list("", "limitranges", &request.info.namespace) {
+        limits.extend(request.decode_spec::<LimitRangeSpec>(&range)?.limits);
+    }
+    Ok(limits)
+}
+
+/// Returns the requests and limits of each regular container, and then of each init container.
+fn resources_of_containers(
+    request: &Attributes<'_>,
+    pod: &Value,
+) -> Result<Vec<ResourceRequirements>, ApiError> {
+    let spec: Containers = request.view(spec_of(pod))?;
+    let containers = spec.containers.into_iter().chain(spec.init_containers).flatten();
+    Ok(containers.map(|container| container.resources.unwrap_or_default()).collect())
+}
+
 /// Fills in defaults for the resources that a container does not set. `field` selects
 /// `resources.requests` or `resources.limits`. Returns the sorted names of the resources that were
 /// filled in.
-fn fill_in_default_resources(container: &mut Value, field: &str, defaults: &Value) -> Vec<String> {
-    let Some(defaults) = defaults.as_object().filter(|defaults| !defaults.is_empty()) else {
+fn fill_in_default_resources(
+    container: &mut Value,
+    field: &str,
+    defaults: &ResourceList,
+) -> Vec<String> {
+    if defaults.is_empty() {
         return Vec::new();
-    };
-    if container["resources"][field].is_null() {
-        container.put(&["resources", field], json!({}));
     }
-    let Some(container_amounts) = container.place(&["resources", field]).as_object_mut() else {
-        return Vec::new();
-    };
+    let slot = container.place(&["resources", field]);
+    if slot.is_null() {
+        *slot = json!({});
+    }
+    let Some(container_amounts) = slot.as_object_mut() else { return Vec::new() };
     let mut filled = Vec::new();
     for (resource, value) in defaults {
         if !container_amounts.contains_key(resource) {
-            container_amounts.insert(resource.clone(), value.clone());
+            container_amounts.insert(resource.clone(), json!(value));
             filled.push(resource.clone());
         }
     }
-    filled.sort();
     filled
 }
 
@@ -134,27 +163,18 @@ fn total_pod_resources(pod: &Value) -> Value {
     json!({ "requests": total("requests"), "limits": total("limits") })
 }
 
-fn parse_quantities(resources: &Value) -> impl Iterator<Item = (String, Quantity)> {
-    resources
-        .as_object()
-        .into_iter()
-        .flatten()
-        .filter_map(|(resource, value)| Some((resource.clone(), value.as_str()?.parse().ok()?)))
-}
-
 /// Returns a message for each bound in `limit` that `resources` violates. `limit` is an item of a
 /// LimitRange.
-fn limit_violations(limit: &Value, resources: &Value) -> Vec<String> {
-    let kind = text(&limit["type"]);
+fn limit_violations(limit: &LimitRangeItem, resources: &ResourceRequirements) -> Vec<String> {
+    let kind = limit.type_.as_str();
     // A claim has only requests, no limits.
     let is_claim = kind == "PersistentVolumeClaim";
-    let amount = |field: &str, resource: &str| -> Option<Quantity> {
-        resources[field][resource].as_str()?.parse().ok()
-    };
+    let requests = parse_amounts(resources.requests.as_ref());
+    let caps = parse_amounts(resources.limits.as_ref());
     let mut violations = Vec::new();
-    for (resource, min) in parse_quantities(&limit["min"]) {
-        let request = amount("requests", &resource);
-        let cap = amount("limits", &resource);
+    for (resource, min) in parse_amounts(limit.min.as_ref()) {
+        let request = requests.get(&resource).copied();
+        let cap = caps.get(&resource).copied();
         let bound = format!("minimum {resource} {USAGE_PER} {kind} is {min}");
         match (request, cap) {
             (None, _) => violations.push(format!("{bound}.  No request is specified")),
@@ -167,9 +187,9 @@ fn limit_violations(limit: &Value, resources: &Value) -> Vec<String> {
             _ => {}
         }
     }
-    for (resource, max) in parse_quantities(&limit["max"]) {
-        let request = amount("requests", &resource);
-        let cap = amount("limits", &resource);
+    for (resource, max) in parse_amounts(limit.max.as_ref()) {
+        let request = requests.get(&resource).copied();
+        let cap = caps.get(&resource).copied();
         let bound = format!("maximum {resource} {USAGE_PER} {kind} is {max}");
         match (request, cap) {
             (None, _) if is_claim => violations.push(format!("{bound}.  No request is specified")),
@@ -183,13 +203,15 @@ fn limit_violations(limit: &Value, resources: &Value) -> Vec<String> {
             _ => {}
         }
     }
-    for (resource, ratio) in parse_quantities(&limit["maxLimitRequestRatio"]).filter(|_| !is_claim)
-    {
+    if is_claim {
+        return violations;
+    }
+    for (resource, ratio) in parse_amounts(limit.max_limit_request_ratio.as_ref()) {
         // Check that the limit divided by the request does not exceed `maxLimitRequestRatio`. Use
         // integers, because in floating point 2.1 / 0.7 is slightly more than 3.
         let millis =
-            |field| amount(field, &resource).map_or(0, |quantity| i128::from(quantity.millis()));
-        let why = match (millis("requests"), millis("limits")) {
+            |amount: Option<&Quantity>| amount.map_or(0, |amount| i128::from(amount.millis()));
+        let why = match (millis(requests.get(&resource)), millis(caps.get(&resource))) {
             (0, _) => "no request is specified or request is 0".to_owned(),
             (_, 0) => "no limit is specified or limit is 0".to_owned(),
             (request, cap) if cap * 1000 <= request * i128::from(ratio.millis()) => continue,
@@ -203,7 +225,13 @@ fn limit_violations(limit: &Value, resources: &Value) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use skiff_codec::decode;
+
     use super::*;
+
+    fn violations_of(limit: &Value, resources: &Value) -> Vec<String> {
+        limit_violations(&decode(limit).unwrap(), &decode(resources).unwrap())
+    }
 
     #[test]
     fn violations_have_upstreams_wording() {
@@ -233,7 +261,7 @@ mod tests {
             ),
         ];
         for (resources, expected) in cases {
-            assert_eq!(limit_violations(&limit, &resources), expected);
+            assert_eq!(violations_of(&limit, &resources), expected);
         }
     }
 
@@ -242,7 +270,7 @@ mod tests {
         let limit = json!({ "type": "Container", "maxLimitRequestRatio": { "cpu": "3" } });
         for (cap, broken) in [("2100m", 0), ("2101m", 1), ("0", 1)] {
             let resources = json!({ "requests": { "cpu": "700m" }, "limits": { "cpu": cap } });
-            assert_eq!(limit_violations(&limit, &resources).len(), broken, "{cap}");
+            assert_eq!(violations_of(&limit, &resources).len(), broken, "{cap}");
         }
     }
 
@@ -252,7 +280,7 @@ mod tests {
         let filled = fill_in_default_resources(
             &mut container,
             "limits",
-            &json!({ "cpu": "1", "memory": "1Gi" }),
+            &decode(&json!({ "cpu": "1", "memory": "1Gi" })).unwrap(),
         );
         assert_eq!(filled, ["memory"]);
         assert_eq!(container["resources"]["limits"], json!({ "cpu": "2", "memory": "1Gi" }));

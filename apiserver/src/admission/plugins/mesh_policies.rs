@@ -14,7 +14,7 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, Service};
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, Service, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -25,11 +25,11 @@ use skiff_api::mesh::{self, MemberSelector, Membership};
 use skiff_api::{meta, pod_security};
 
 use crate::admission::{Attributes, Plugin};
+use crate::authz::typed::spec_of;
 use crate::error::ApiError;
 
-/// The fields of a pod that can change and that decide whether the pod is a member.
-const MEMBERSHIP_FIELDS: [&str; 2] =
-    ["/metadata/labels", "/metadata/annotations/sidecar.istio.io~1inject"];
+/// The only annotation of a pod that decides whether the pod is a member.
+const INJECT_ANNOTATION: &str = "sidecar.istio.io/inject";
 
 pub(crate) struct MeshPolicies;
 
@@ -42,12 +42,10 @@ impl Plugin for MeshPolicies {
         if !request.is_write() {
             return Ok(());
         }
-        let changes =
-            |field| request.old.is_none_or(|old| old.pointer(field) != object.pointer(field));
         let is_kind = |kind: &PolicyKind| request.is_for(kind.group(), kind.plural());
-        if request.is_for("", "pods") && MEMBERSHIP_FIELDS.into_iter().any(changes) {
+        if request.is_for("", "pods") && may_change_membership(request, object)? {
             examine_pod(request, object)?.map_or(Ok(()), |why| Err(request.forbidden(why)))
-        } else if request.is_for("", "services") && changes("/spec/selector") {
+        } else if request.is_for("", "services") && changes_selector(request, object)? {
             check_service(request, object)
         } else if request.is_for("", "namespaces") && request.old.is_some() {
             check_namespace(request, object)
@@ -60,6 +58,21 @@ impl Plugin for MeshPolicies {
     }
 }
 
+/// Whether the request creates a pod, or changes a field that decides whether the pod is a member.
+fn may_change_membership(request: &Attributes<'_>, pod: &Value) -> Result<bool, ApiError> {
+    let Some(old) = request.old else { return Ok(true) };
+    Ok(request.decode_metadata(old)?.labels != request.decode_metadata(pod)?.labels
+        || meta::annotation(old, INJECT_ANNOTATION) != meta::annotation(pod, INJECT_ANNOTATION))
+}
+
+/// Whether the request creates a Service or changes its selector.
+fn changes_selector(request: &Attributes<'_>, service: &Value) -> Result<bool, ApiError> {
+    let Some(old) = request.old else { return Ok(true) };
+    let old: ServiceSpec = request.decode_spec(old)?;
+    let new: ServiceSpec = request.decode_spec(service)?;
+    Ok(old.selector != new.selector)
+}
+
 fn check_policy(
     request: &Attributes<'_>,
     kind: PolicyKind,
@@ -68,7 +81,7 @@ fn check_policy(
     let Some(policy) = AccessPolicy::of(kind, object) else { return Ok(()) };
     // A stored policy may always get new metadata, for example to lose a finalizer.
     let is_unchanged = request.old.is_some_and(|old| {
-        old.get("spec") == object.get("spec") && AccessPolicy::of(kind, old).is_some()
+        spec_of(old) == spec_of(object) && AccessPolicy::of(kind, old).is_some()
     });
     if is_unchanged || !is_obeyed(request, kind) {
         return Ok(());
@@ -285,15 +298,8 @@ fn decode_all<T: DeserializeOwned + Default>(
     request: &Attributes<'_>,
     resource: &str,
 ) -> Result<Vec<Arc<T>>, ApiError> {
-    let mut decoded = Vec::new();
-    for mut object in request.objects.list("", resource, request.namespace()) {
-        // The timestamps in `managedFields` are stored as a client sent them, and may not decode.
-        if let Some(fields) = object.as_object_mut() {
-            meta::metadata_mut(fields).remove("managedFields");
-        }
-        decoded.push(Arc::new(request.decode(&object)?));
-    }
-    Ok(decoded)
+    let objects: Vec<T> = request.decode_stored_objects("", resource, request.namespace())?;
+    Ok(objects.into_iter().map(Arc::new).collect())
 }
 
 fn stored_member_selector(request: &Attributes<'_>) -> Result<MemberSelector, ApiError> {

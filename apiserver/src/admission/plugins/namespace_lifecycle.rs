@@ -4,10 +4,13 @@
 //!
 //! Unlike in Kubernetes, tokens and evictions can be requested in a terminating namespace.
 
+use serde::Deserialize;
 use serde_json::Value;
+use skiff_api::meta;
 use skiff_store::{Compare, Key, Snapshot};
 
 use crate::admission::{Attributes, Operation, Plugin};
+use crate::authz::typed::status_of;
 use crate::error::{ApiError, Cause};
 
 /// Namespaces that cannot be deleted.
@@ -22,13 +25,9 @@ impl Plugin for NamespaceLifecycle {
         if request.operation != Operation::Create || namespace.is_empty() || is_namespace {
             return Ok(());
         }
-        match request.objects.get_shared("", "namespaces", "", namespace) {
-            None => Err(ApiError::not_found("", "namespaces", namespace)),
-            Some(stored) if is_terminating(&stored) => {
-                Err(terminating_namespace_error(request, namespace))
-            }
-            Some(_) => Ok(()),
-        }
+        let stored = request.objects.get_shared("", "namespaces", "", namespace);
+        let stored = stored.ok_or_else(|| ApiError::not_found("", "namespaces", namespace))?;
+        reject_if_terminating(request, &stored)
     }
 
     fn validate(&self, request: &Attributes<'_>, _: &Value) -> Result<(), ApiError> {
@@ -53,18 +52,23 @@ pub(crate) fn active_namespace_condition(
     let Some(entry) = state.get(key) else { return Ok(Compare::Present(key.clone())) };
     let damaged = || ApiError::internal("a stored object is damaged");
     let namespace = request.objects.parse_cached(&entry).ok_or_else(damaged)?;
-    if is_terminating(&namespace) {
-        return Err(terminating_namespace_error(request, &request.info.namespace));
-    }
+    reject_if_terminating(request, &namespace)?;
     Ok(Compare::Unchanged(key.clone(), entry.modified))
 }
 
-fn is_terminating(namespace: &Value) -> bool {
-    !namespace["metadata"]["deletionTimestamp"].is_null()
-        || namespace["status"]["phase"] == "Terminating"
+/// A view of a Namespace's status.
+#[derive(Default, Deserialize)]
+struct NamespaceStatus<'a> {
+    phase: Option<&'a str>,
 }
 
-fn terminating_namespace_error(request: &Attributes<'_>, namespace: &str) -> ApiError {
+/// Rejects the request if its namespace is terminating. `stored` is the Namespace object.
+fn reject_if_terminating(request: &Attributes<'_>, stored: &Value) -> Result<(), ApiError> {
+    let status: NamespaceStatus<'_> = request.view(status_of(stored))?;
+    if !meta::is_deleting(stored) && status.phase != Some("Terminating") {
+        return Ok(());
+    }
+    let namespace = &request.info.namespace;
     let mut error = request.forbidden(format!(
         "unable to create new content in namespace {namespace} because it is being terminated"
     ));
@@ -73,5 +77,5 @@ fn terminating_namespace_error(request: &Attributes<'_>, namespace: &str) -> Api
         message: format!("namespace {namespace} is being terminated"),
         field: "metadata.namespace".to_owned(),
     });
-    error
+    Err(error)
 }

@@ -12,8 +12,8 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Endpoints;
 use serde_json::Value;
-use skiff_api::untyped::items;
 
 use crate::admission::{Attributes, Plugin};
 use crate::error::{ApiError, invalid_field};
@@ -38,7 +38,7 @@ impl Plugin for UniquePodCidrs {
             let fault =
                 match objects.node_ranges.find_overlapping_node(objects.store(), new_cidr, name)? {
                     Some(owner) => format!("overlaps the pod CIDR of node {owner}"),
-                    None if contains_master_address(request, new_cidr) => {
+                    None if contains_master_address(request, new_cidr)? => {
                         "contains a master's address".to_owned()
                     }
                     None => continue,
@@ -57,10 +57,14 @@ impl Plugin for UniquePodCidrs {
 /// Always returns `false` for requests of the controller manager. Its IPAM controller assigns the
 /// pod CIDRs of nodes. If a CIDR were rejected, that controller would try the same CIDR again and
 /// again.
-fn contains_master_address(request: &Attributes<'_>, range: IpNet) -> bool {
-    let masters = request.objects.get("", "endpoints", "default", "kubernetes").unwrap_or_default();
-    let addresses = items(&masters["subsets"][0]["addresses"]).iter();
-    let mut addresses =
-        addresses.filter_map(|address| address["ip"].as_str()?.parse::<IpAddr>().ok());
-    request.user.name != CONTROLLER_MANAGER && addresses.any(|ip| range.contains(&ip))
+fn contains_master_address(request: &Attributes<'_>, range: IpNet) -> Result<bool, ApiError> {
+    if request.user.name == CONTROLLER_MANAGER {
+        return Ok(false);
+    }
+    let masters: Option<Endpoints> =
+        request.decode_stored_object("", "endpoints", "default", "kubernetes")?;
+    let subset = masters.and_then(|masters| masters.subsets?.into_iter().next());
+    let addresses = subset.and_then(|subset| subset.addresses).unwrap_or_default();
+    let mut ips = addresses.iter().filter_map(|address| address.ip.parse::<IpAddr>().ok());
+    Ok(ips.any(|ip| range.contains(&ip)))
 }

@@ -1,10 +1,13 @@
 //! Two plug-ins that deal with nodes that are not ready. DefaultTolerationSeconds sets how long a
 //! pod may remain on such a node. TaintNodesByCondition taints every new node as not ready.
 
+use k8s_openapi::api::core::v1::{NodeSpec, Taint};
+use serde::Deserialize;
 use serde_json::{Value, json};
-use skiff_api::untyped::{Place as _, items};
+use skiff_api::untyped::Place as _;
 
 use crate::admission::{Attributes, Plugin, get_or_create_list};
+use crate::authz::typed::spec_of;
 use crate::error::ApiError;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -23,11 +26,10 @@ impl Plugin for DefaultTolerationSeconds {
         if !request.is_write() || !request.is_for("", "pods") {
             return Ok(());
         }
-        for taint in [NOT_READY, UNREACHABLE] {
-            if items(&pod["spec"]["tolerations"])
-                .iter()
-                .any(|toleration| tolerates_no_execute(toleration, taint))
-            {
+        let own: PodTolerations<'_> = request.view(spec_of(pod))?;
+        let taints = [NOT_READY, UNREACHABLE].map(|taint| (taint, own.tolerate_no_execute(taint)));
+        for (taint, is_tolerated) in taints {
+            if is_tolerated {
                 continue;
             }
             if let Some(tolerations) = get_or_create_list(pod.place(&["spec"]), "tolerations") {
@@ -43,11 +45,28 @@ impl Plugin for DefaultTolerationSeconds {
     }
 }
 
-/// Whether a toleration matches the taint that has the key `taint` and the effect `NoExecute`.
-fn tolerates_no_execute(toleration: &Value, taint: &str) -> bool {
-    let text = |key: &str| toleration[key].as_str().unwrap_or_default();
-    (text("key") == taint || text("key").is_empty())
-        && (text("effect") == "NoExecute" || text("effect").is_empty())
+/// A view of the tolerations in a pod's spec.
+#[derive(Default, Deserialize)]
+struct PodTolerations<'a> {
+    #[serde(borrow)]
+    tolerations: Option<Vec<Toleration<'a>>>,
+}
+
+#[derive(Deserialize)]
+struct Toleration<'a> {
+    key: Option<&'a str>,
+    effect: Option<&'a str>,
+}
+
+impl PodTolerations<'_> {
+    /// Whether a toleration matches the taint that has the key `taint` and the effect `NoExecute`.
+    fn tolerate_no_execute(&self, taint: &str) -> bool {
+        self.tolerations.iter().flatten().any(|toleration| {
+            let key = toleration.key.unwrap_or_default();
+            let effect = toleration.effect.unwrap_or_default();
+            (key == taint || key.is_empty()) && (effect == "NoExecute" || effect.is_empty())
+        })
+    }
 }
 
 /// Adds the `not-ready` taint to a new node. No pods are then scheduled there until the node
@@ -59,12 +78,13 @@ impl Plugin for TaintNodesByCondition {
         if !request.creates("", "nodes") {
             return Ok(());
         }
-        if node["spec"].is_null() {
+        if spec_of(node).is_null() {
             node.put(&["spec"], json!({}));
         }
+        let spec: NodeSpec = request.decode_spec(node)?;
         let is_not_ready_taint =
-            |taint: &Value| taint["key"] == NOT_READY && taint["effect"] == "NoSchedule";
-        if items(&node["spec"]["taints"]).iter().any(is_not_ready_taint) {
+            |taint: &Taint| taint.key == NOT_READY && taint.effect == "NoSchedule";
+        if spec.taints.iter().flatten().any(is_not_ready_taint) {
             return Ok(());
         }
         if let Some(taints) = get_or_create_list(node.place(&["spec"]), "taints") {

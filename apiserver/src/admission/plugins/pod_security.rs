@@ -11,17 +11,20 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::PodSpec;
+use k8s_openapi::api::core::v1::{NodeStatus, PodSpec, PodTemplateSpec};
 use serde_json::Value;
 use skiff_api::account::{self, NO_INLINE_NFS};
+use skiff_api::catalogue::FieldError;
 use skiff_api::messages::POD_SECURITY;
 use skiff_api::meta;
 use skiff_api::namespace::unsupported_restrictions;
 use skiff_api::node::is_version_of_kubelet;
-use skiff_api::pod_security::{Level, Policies, Policy, describe, template, violations};
-use skiff_api::untyped::items;
+use skiff_api::pod_security::{
+    Level, Policies, Policy, describe, list_reasons, template, violations,
+};
 
 use crate::admission::{Attributes, Plugin};
+use crate::authz::typed::{spec_of, status_of};
 use crate::error::ApiError;
 
 /// The maximum number of existing pods that are checked when a namespace gets a stricter `enforce`
@@ -48,39 +51,59 @@ impl Plugin for PodSecurity {
             return Ok(());
         }
         let Some(pod) = template(&info.api_group, &info.resource, object) else { return Ok(()) };
-        if is_pod && request.old.is_some_and(|old| !changes_containers(old, pod)) {
+        if is_pod && !changes_containers(request, pod)? {
             return Ok(());
         }
         let Some(namespace) = request.objects.get_shared("", "namespaces", "", &info.namespace)
         else {
             return Ok(());
         };
-        if meta::label(&namespace, account::LABEL).is_some() {
-            check_volumes_of_account(request, pod)?;
-            check_node_of_account(request, pod)?;
+        let is_account = meta::label(&namespace, account::LABEL).is_some();
+        let (policies, _) = policies_of(&namespace);
+        let has_checks = [policies.enforce, policies.audit, policies.warn]
+            .iter()
+            .any(|policy| policy.level != Level::Privileged);
+        // Most namespaces allow every pod. No check reads the pod then, so it is not decoded.
+        let pod = if is_account || has_checks {
+            decode_pod(request, pod)?
+        } else {
+            PodTemplateSpec::default()
+        };
+        if is_account && let Some(spec) = &pod.spec {
+            check_volumes_of_account(request, spec)?;
+            check_node_of_account(request, spec)?;
         }
-        let (policies, _) = Policies::of(&namespace);
         if is_pod {
             request.recorder.annotate(ENFORCE_POLICY_ANNOTATION, policies.enforce.to_string());
         }
-        if let Some(why) = violation_message(policies.audit, pod) {
+        if let Some(why) = violation_message(policies.audit, &pod) {
             request.recorder.annotate(AUDIT_VIOLATIONS_ANNOTATION, format!("would violate {why}"));
         }
-        if let Some(why) = violation_message(policies.enforce, pod).filter(|_| is_pod) {
+        if let Some(why) = violation_message(policies.enforce, &pod).filter(|_| is_pod) {
             return Err(request.forbidden(format!("violates {why}")));
         }
-        if let Some(why) = violation_message(policies.warn, pod) {
+        if let Some(why) = violation_message(policies.warn, &pod) {
             request.recorder.warn(format!("would violate {why}"));
         }
         Ok(())
     }
 }
 
+fn policies_of(namespace: &Value) -> (Policies, Vec<FieldError>) {
+    Policies::from_labels(|key| meta::label(namespace, key))
+}
+
+/// Decodes the metadata and the spec of a pod or a pod template.
+fn decode_pod(request: &Attributes<'_>, pod: &Value) -> Result<PodTemplateSpec, ApiError> {
+    let metadata = request.decode_metadata(pod)?;
+    let spec: PodSpec = request.decode_spec(pod)?;
+    Ok(PodTemplateSpec { metadata: Some(metadata), spec: Some(spec) })
+}
+
 /// Rejects a new pod with an inline `nfs` volume. Like the Pod Security levels, this rule only
 /// warns about a workload. A stored pod cannot get another volume, and stays updatable.
-fn check_volumes_of_account(request: &Attributes<'_>, pod: &Value) -> Result<(), ApiError> {
-    let spec: PodSpec = request.decode_spec(pod)?;
-    let Some(volume) = account::inline_nfs_volume(&spec) else { return Ok(()) };
+fn check_volumes_of_account(request: &Attributes<'_>, spec: &PodSpec) -> Result<(), ApiError> {
+    let Some(volume) = account::inline_nfs_volume(spec) else { return Ok(()) };
     let why = format!("volume {volume}: {NO_INLINE_NFS}");
     if request.creates("", "pods") {
         return Err(request.forbidden(why));
@@ -91,11 +114,14 @@ fn check_volumes_of_account(request: &Attributes<'_>, pod: &Value) -> Result<(),
 
 /// Rejects a new pod whose `spec.nodeName` is a node with a kubelet. The scheduler keeps an
 /// account's pods away from such a node, but a pod with this field is never scheduled.
-fn check_node_of_account(request: &Attributes<'_>, pod: &Value) -> Result<(), ApiError> {
-    let Some(name) = pod.pointer("/spec/nodeName").and_then(Value::as_str) else { return Ok(()) };
+fn check_node_of_account(request: &Attributes<'_>, spec: &PodSpec) -> Result<(), ApiError> {
+    if !request.creates("", "pods") {
+        return Ok(());
+    }
+    let Some(name) = &spec.node_name else { return Ok(()) };
     let Some(node) = request.objects.get("", "nodes", "", name) else { return Ok(()) };
-    let version = node.pointer("/status/nodeInfo/kubeletVersion").and_then(Value::as_str);
-    if request.creates("", "pods") && version.is_some_and(is_version_of_kubelet) {
+    let status: NodeStatus = request.decode(status_of(&node))?;
+    if status.node_info.is_some_and(|info| is_version_of_kubelet(&info.kubelet_version)) {
         return Err(request.forbidden(format!(
             "node {name} runs a kubelet, which cannot enforce the network rules of a user's \
              namespace; remove spec.nodeName, or choose another node"
@@ -121,34 +147,38 @@ fn reject_unsupported_restrictions(
     }
 }
 
-fn violation_message(policy: Policy, pod: &Value) -> Option<String> {
+fn violation_message(policy: Policy, pod: &PodTemplateSpec) -> Option<String> {
     let violations = violations(policy, pod);
     (!violations.is_empty())
-        .then(|| format!("{POD_SECURITY} \"{policy}\": {}", describe(&violations, true)))
+        .then(|| format!("{POD_SECURITY} \"{policy}\": {}", describe(&violations)))
 }
 
-/// Whether an update changes the names or images of a pod's containers. Only such an update needs a
-/// new check. All other fields that the security checks read are immutable.
-fn changes_containers(old: &Value, new: &Value) -> bool {
-    let lists = ["containers", "initContainers", "ephemeralContainers"];
-    lists.iter().any(|list| {
-        let images = |pod: &Value| -> Vec<(Value, Value)> {
-            let containers = items(&pod["spec"][*list]);
-            containers
-                .iter()
-                .map(|container| (container["name"].clone(), container["image"].clone()))
-                .collect()
-        };
-        images(old) != images(new)
-    })
+/// Whether the request creates a pod, or changes the names or images of its containers. No other
+/// update needs a new check, because all other fields that the security checks read are immutable.
+fn changes_containers(request: &Attributes<'_>, pod: &Value) -> Result<bool, ApiError> {
+    let Some(old) = request.old else { return Ok(true) };
+    if spec_of(old) == spec_of(pod) {
+        return Ok(false);
+    }
+    let old: PodSpec = request.decode_spec(old)?;
+    let new: PodSpec = request.decode_spec(pod)?;
+    Ok(names_and_images(old) != names_and_images(new))
+}
+
+/// Returns the name and the image of each init, regular and ephemeral container.
+fn names_and_images(spec: PodSpec) -> Vec<(String, Option<String>)> {
+    let containers = spec.init_containers.into_iter().flatten().chain(spec.containers);
+    let containers = containers.map(|container| (container.name, container.image));
+    let ephemeral = spec.ephemeral_containers.into_iter().flatten();
+    containers.chain(ephemeral.map(|container| (container.name, container.image))).collect()
 }
 
 /// Checks the Pod Security labels of a Namespace that is being written. Invalid labels are
 /// rejected, unless the Namespace already had the same errors. If the `enforce` level becomes
 /// stricter, warns about the existing pods that violate it.
 fn check_namespace_labels(request: &Attributes<'_>, namespace: &Value) -> Result<(), ApiError> {
-    let (new, errors) = Policies::of(namespace);
-    let Some((old, old_errors)) = request.old.map(Policies::of) else {
+    let (new, errors) = policies_of(namespace);
+    let Some((old, old_errors)) = request.old.map(policies_of) else {
         return reject_if_label_errors(request, errors);
     };
     if old_errors != errors {
@@ -172,10 +202,11 @@ fn check_namespace_labels(request: &Attributes<'_>, namespace: &Value) -> Result
     // Group the pods by their violations, so that the pods of one workload share one warning.
     let mut pods_by_violation: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for pod in pods.iter().take(MAX_CHECKED_PODS) {
-        let violations = violations(new, pod);
+        // A pod that cannot be decoded must not keep a namespace from becoming stricter.
+        let Ok(decoded) = decode_pod(request, pod) else { continue };
+        let violations = violations(new, &decoded);
         if !violations.is_empty() {
-            let name = pod["metadata"]["name"].as_str().unwrap_or_default();
-            pods_by_violation.entry(describe(&violations, false)).or_default().push(name);
+            pods_by_violation.entry(list_reasons(&violations)).or_default().push(meta::name(pod));
         }
     }
     if pods_by_violation.is_empty() {
@@ -202,7 +233,7 @@ fn check_namespace_labels(request: &Attributes<'_>, namespace: &Value) -> Result
 
 fn reject_if_label_errors(
     request: &Attributes<'_>,
-    errors: Vec<skiff_api::catalogue::FieldError>,
+    errors: Vec<FieldError>,
 ) -> Result<(), ApiError> {
     if errors.is_empty() {
         return Ok(());

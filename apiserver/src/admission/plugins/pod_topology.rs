@@ -2,6 +2,7 @@
 //! can read them through the downward API.
 
 use serde_json::Value;
+use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 
 use crate::admission::{Attributes, Plugin};
@@ -18,7 +19,7 @@ pub(crate) struct PodTopologyLabels;
 impl Plugin for PodTopologyLabels {
     fn mutate(&self, request: &Attributes<'_>, pod: &mut Value) -> Result<(), ApiError> {
         if request.creates("", "pods")
-            && let Some(node) = pod["spec"]["nodeName"].as_str().map(str::to_owned)
+            && let Some(node) = request.pod_settings(pod)?.node_name.map(str::to_owned)
         {
             copy_topology_labels(request.objects, &node, pod);
         }
@@ -45,8 +46,8 @@ pub(crate) fn copy_topology_labels(objects: &Objects, node: &str, target: &mut V
         return;
     };
     for key in ["zone", "region"].map(|name| format!("{TOPOLOGY_LABEL_PREFIX}{name}")) {
-        if let Some(value) = node["metadata"]["labels"].get(&key) {
-            target.put(&["metadata", "labels", &key], value.clone());
+        if let Some(value) = meta::label(&node, &key) {
+            target.put(&["metadata", "labels", &key], value);
         }
     }
 }

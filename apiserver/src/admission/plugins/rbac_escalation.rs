@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::admission::{Attributes, Plugin};
 use crate::authz::CATCH_UP_TIMEOUT;
 use crate::authz::coverage::uncovered;
-use crate::authz::rbac::{GROUP, RoleRef, Rule, allow_all_rules, read_rules};
+use crate::authz::rbac::{GROUP, RoleFields, RoleRef, Rule, allow_all_rules};
 use crate::error::ApiError;
 use crate::request::user::MASTERS;
 
@@ -55,7 +55,8 @@ impl Plugin for PreventRbacEscalation {
                         ));
                     }
                 }
-                check_user_has_permissions(request, &read_rules(object))
+                let role: RoleFields = request.decode(object)?;
+                check_user_has_permissions(request, &role.rules)
             }
             "rolebindings" | "clusterrolebindings" => {
                 let reference = match resource {

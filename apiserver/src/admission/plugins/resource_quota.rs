@@ -17,6 +17,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ResourceQuotaSpec, ResourceQuotaStatus};
 use serde_json::{Value, json};
 use skiff_api::catalogue;
 use skiff_api::quota::{self, Usage};
@@ -24,8 +25,10 @@ use skiff_api::untyped::Place as _;
 use skiff_store::{Compare, Entry, KeyRange, Snapshot, Write};
 use tokio::sync::{Mutex, MutexGuard};
 
+use crate::admission::typed::parse_amounts;
 use crate::admission::{Attributes, Operation};
 use crate::allocate::AllocationPlan;
+use crate::authz::typed::{spec_of, status_of};
 use crate::error::ApiError;
 use crate::pki::revocation::storage::is_revocation_secret;
 use crate::stored::object;
@@ -74,7 +77,7 @@ pub(crate) fn plan_quota_updates(
     new: &Value,
 ) -> Result<AllocationPlan, ApiError> {
     let mut plan = AllocationPlan::default();
-    if !can_increase_usage(request) && !changes_quota_scope(request, new) {
+    if !can_increase_usage(request) && !changes_quota_scope(request, new)? {
         return Ok(plan);
     }
     let info = request.info;
@@ -84,8 +87,9 @@ pub(crate) fn plan_quota_updates(
     for entry in relevant_quota_entries(snapshot, request) {
         let mut quota = object::decode_entry(&entry)?;
         let name = object::meta(&quota, "name").to_owned();
-        let spec = &quota["spec"];
-        let hard = quota::relevant(&quota::parse(&spec["hard"]), group, resource);
+        let spec = spec_of(&quota);
+        let all_limits = request.decode::<ResourceQuotaSpec>(spec)?.hard;
+        let hard = quota::relevant(&parse_amounts(all_limits.as_ref()), group, resource);
         if hard.is_empty() || !quota::matches(spec, group, resource, new) {
             continue;
         }
@@ -108,7 +112,8 @@ pub(crate) fn plan_quota_updates(
             }
             Ok(quota::total(&hard, spec, (group, resource), &objects, now))
         };
-        let recorded = quota::parse(&quota["status"]["used"]);
+        let status: ResourceQuotaStatus = request.decode(status_of(&quota))?;
+        let recorded = parse_amounts(status.used.as_ref());
         let mut used = recorded.clone();
         // The quota's `status.used` may be incomplete or outdated. So compute the namespace's usage
         // from its objects in two cases: a value is missing in `status.used`, or the request would
@@ -124,8 +129,8 @@ pub(crate) fn plan_quota_updates(
         for (key, amount) in requested {
             *used.entry(key).or_default() += amount;
         }
-        if !quota["status"].is_object() {
-            quota.put(&["status"], json!({ "hard": spec["hard"] }));
+        if status_of(&quota).is_null() {
+            quota.put(&["status"], json!({ "hard": all_limits }));
         }
         quota.put(&["status", "used"], quota::render(&used));
         let kind = catalogue::find("", "v1", "resourcequotas").ok_or_else(|| {
@@ -161,10 +166,11 @@ fn can_increase_usage(request: &Attributes<'_>) -> bool {
 
 /// Whether an update moves a pod from the quota scope `NotTerminating` to the scope `Terminating`,
 /// by setting `activeDeadlineSeconds`.
-fn changes_quota_scope(request: &Attributes<'_>, new: &Value) -> bool {
-    let has_deadline = |pod: &Value| !pod["spec"]["activeDeadlineSeconds"].is_null();
-    request.is_for("", "pods")
-        && request.old.is_some_and(|old| has_deadline(old) != has_deadline(new))
+fn changes_quota_scope(request: &Attributes<'_>, new: &Value) -> Result<bool, ApiError> {
+    let Some(old) = request.old.filter(|_| request.is_for("", "pods")) else { return Ok(false) };
+    let old_deadline = request.pod_settings(old)?.active_deadline_seconds;
+    let new_deadline = request.pod_settings(new)?.active_deadline_seconds;
+    Ok(old_deadline.is_some() != new_deadline.is_some())
 }
 
 /// Returns how much more the new object uses than the old object, for each resource that `hard`

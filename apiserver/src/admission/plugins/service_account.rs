@@ -7,8 +7,9 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{self as core, PodSpec};
+use k8s_openapi::api::core::v1::{self as core, LocalObjectReference, PodSpec, Volume};
 use rand::RngExt;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_api::messages::NOT_FOUND;
 use skiff_api::meta;
@@ -16,6 +17,7 @@ use skiff_api::pod::{CONFIG_MIRROR, ephemeral_as_container, mountable_secrets};
 use skiff_api::untyped::{Place as _, items};
 
 use crate::admission::{Attributes, Plugin, containers_mut, get_or_create_list};
+use crate::authz::typed::{PodSettings, spec_of};
 use crate::error::ApiError;
 
 /// The directory in each container that contains the ServiceAccount token, the CA certificate and
@@ -30,8 +32,17 @@ const TOKEN_LIFETIME_SECONDS: u32 = 3607;
 pub(crate) struct ServiceAccount;
 
 /// Returns the name of a pod's ServiceAccount, or `default` if the pod specifies none.
-pub(crate) fn service_account_name(pod: &Value) -> &str {
-    pod["spec"]["serviceAccountName"].as_str().filter(|name| !name.is_empty()).unwrap_or("default")
+pub(crate) fn service_account_name<'a>(pod: &PodSettings<'a>) -> &'a str {
+    pod.service_account_name.filter(|name| !name.is_empty()).unwrap_or("default")
+}
+
+/// A view of the fields that both a ServiceAccount and a pod's spec have. A pod that does not set
+/// such a field follows its ServiceAccount.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct InheritedSettings {
+    automount_service_account_token: Option<bool>,
+    image_pull_secrets: Option<Vec<LocalObjectReference>>,
 }
 
 impl Plugin for ServiceAccount {
@@ -43,20 +54,25 @@ impl Plugin for ServiceAccount {
         if !request.creates("", "pods") {
             return Ok(());
         }
-        if pod["metadata"]["annotations"][CONFIG_MIRROR].is_string() {
+        if meta::annotation(pod, CONFIG_MIRROR).is_some() {
             return check_mirror_pod(request, pod);
         }
-        let name = service_account_name(pod).to_owned();
+        let name = service_account_name(&request.pod_settings(pod)?).to_owned();
         let account = find_account(request, &name)?;
         pod.put(&["spec", "serviceAccountName"], json!(name));
         pod.put(&["spec", "serviceAccount"], json!(name));
-        if should_mount_token(pod, &account) {
+
+        let own: InheritedSettings = request.view(spec_of(pod))?;
+        let inherited: InheritedSettings = request.view(&account)?;
+        let should_mount_token =
+            own.automount_service_account_token.or(inherited.automount_service_account_token);
+        if should_mount_token.unwrap_or(true) {
             mount_token_volume(pod);
         }
-        if items(&pod["spec"]["imagePullSecrets"]).is_empty()
-            && !items(&account["imagePullSecrets"]).is_empty()
-        {
-            pod.put(&["spec", "imagePullSecrets"], account["imagePullSecrets"].clone());
+        let own_secrets = own.image_pull_secrets.unwrap_or_default();
+        let inherited_secrets = inherited.image_pull_secrets.unwrap_or_default();
+        if own_secrets.is_empty() && !inherited_secrets.is_empty() {
+            pod.put(&["spec", "imagePullSecrets"], json!(inherited_secrets));
         }
         Ok(())
     }
@@ -101,7 +117,7 @@ fn check_mountable_secrets(
     pod: &Value,
     checked_parts: impl FnOnce() -> Result<PodSpec, ApiError>,
 ) -> Result<(), ApiError> {
-    let name = service_account_name(pod);
+    let name = service_account_name(&request.pod_settings(pod)?);
     let account = find_account(request, name)?;
     let annotation = meta::annotation(&account, mountable_secrets::ANNOTATION);
     if !annotation.is_some_and(mountable_secrets::is_enforced) {
@@ -120,28 +136,21 @@ fn check_mountable_secrets(
 /// Unlike in Kubernetes, this check does not cover Secrets in environment variables, projected
 /// volumes and image pull secrets.
 fn check_mirror_pod(request: &Attributes<'_>, pod: &Value) -> Result<(), ApiError> {
-    if pod["spec"]["serviceAccountName"].as_str().is_some_and(|name| !name.is_empty()) {
+    let spec: PodSpec = request.decode_spec(pod)?;
+    if spec.service_account_name.as_ref().is_some_and(|name| !name.is_empty()) {
         return Err(request.forbidden("a mirror pod may not reference service accounts"));
     }
-    let contains_credentials = |volume: &Value| {
-        volume["secret"].is_object()
-            || items(&volume["projected"]["sources"])
-                .iter()
-                .any(|source| source["serviceAccountToken"].is_object())
+    let contains_credentials = |volume: &Volume| {
+        let mut sources =
+            volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
+        volume.secret.is_some() || sources.any(|source| source.service_account_token.is_some())
     };
-    if items(&pod["spec"]["volumes"]).iter().any(contains_credentials) {
+    if spec.volumes.iter().flatten().any(contains_credentials) {
         return Err(
             request.forbidden("a mirror pod may not reference secrets or service account tokens")
         );
     }
     Ok(())
-}
-
-fn should_mount_token(pod: &Value, account: &Value) -> bool {
-    pod["spec"]["automountServiceAccountToken"]
-        .as_bool()
-        .or_else(|| account["automountServiceAccountToken"].as_bool())
-        .unwrap_or(true)
 }
 
 /// Adds the volume with the ServiceAccount token to the pod. Mounts the volume in each container

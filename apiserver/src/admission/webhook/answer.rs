@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_api::messages::DENIED;
 
-use super::hook::ReviewVersion;
+use super::hook::{ReviewVersion, WebhookType};
 use crate::extensions::service_client::InvalidWebhookResponse::{self, Rule};
 
 /// A webhook's response, after it has been parsed and checked.
@@ -51,7 +51,7 @@ impl WebhookResponse {
         body: Value,
         version: ReviewVersion,
         uid: &str,
-        mutating: bool,
+        webhook_type: WebhookType,
     ) -> Result<Self, InvalidWebhookResponse> {
         let review: Review = serde_json::from_value(body)?;
         let response = review.response.ok_or_else(|| Rule("webhook response was absent".into()))?;
@@ -74,9 +74,9 @@ impl WebhookResponse {
                 )));
             }
             let patch_type = response.patch_type.as_deref();
-            check_patch_fields(patch.is_some(), patch_type, mutating, allowed)?;
+            check_patch_fields(patch.is_some(), patch_type, webhook_type, allowed)?;
         }
-        let patch = match patch.filter(|_| mutating) {
+        let patch = match patch.filter(|_| webhook_type == WebhookType::Mutating) {
             // Do not parse the patch if the webhook rejects the request. An invalid patch would
             // turn the rejection into a failed call, which the `failurePolicy` may ignore.
             Some(_) if !allowed => None,
@@ -100,19 +100,25 @@ impl WebhookResponse {
 fn check_patch_fields(
     has_patch: bool,
     patch_type: Option<&str>,
-    mutating: bool,
+    webhook_type: WebhookType,
     allowed: bool,
 ) -> Result<(), InvalidWebhookResponse> {
-    let problem = match (mutating, has_patch, patch_type) {
-        (true, true, None) => "webhook returned response.patch but not response.patchType",
-        (true, false, Some(_)) => "webhook returned response.patchType but not response.patch",
-        (true, true, Some(patch_type)) if allowed && patch_type != "JSONPatch" => {
+    let problem = match (webhook_type, has_patch, patch_type) {
+        (WebhookType::Mutating, true, None) => {
+            "webhook returned response.patch but not response.patchType"
+        }
+        (WebhookType::Mutating, false, Some(_)) => {
+            "webhook returned response.patchType but not response.patch"
+        }
+        (WebhookType::Mutating, true, Some(patch_type)) if allowed && patch_type != "JSONPatch" => {
             return Err(Rule(format!(
                 "webhook returned invalid response.patchType of {patch_type:?}"
             )));
         }
-        (false, true, _) => "validating webhook may not return response.patch",
-        (false, _, Some(_)) => "validating webhook may not return response.patchType",
+        (WebhookType::Validating, true, _) => "validating webhook may not return response.patch",
+        (WebhookType::Validating, _, Some(_)) => {
+            "validating webhook may not return response.patchType"
+        }
         _ => return Ok(()),
     };
     Err(Rule(problem.to_owned()))
@@ -164,17 +170,18 @@ mod tests {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
 
+    use super::WebhookType::{Mutating, Validating};
     use super::*;
 
     fn parse_response(
         response: Value,
         version: ReviewVersion,
-        mutating: bool,
+        webhook_type: WebhookType,
     ) -> Result<WebhookResponse, InvalidWebhookResponse> {
         let version_text = version.api_version();
         let review =
             json!({"kind": "AdmissionReview", "apiVersion": version_text, "response": response});
-        WebhookResponse::parse(review, version, "u", mutating)
+        WebhookResponse::parse(review, version, "u", webhook_type)
     }
 
     #[test]
@@ -187,36 +194,43 @@ mod tests {
         };
         #[rustfmt::skip]
         let cases = [
-            (response_with(json!({})), true, ""),
-            (response_with(json!({"patch": patch, "patchType": "JSONPatch"})), true, ""),
-            (response_with(json!({"uid": "v"})), true, r#"expected response.uid="u", got "v""#),
-            (response_with(json!({"patch": patch})), true, "webhook returned response.patch but not response.patchType"),
-            (response_with(json!({"patchType": "JSONPatch"})), true, "webhook returned response.patchType but not response.patch"),
-            (response_with(json!({"patch": patch, "patchType": "Merge"})), true, r#"webhook returned invalid response.patchType of "Merge""#),
-            (response_with(json!({"patch": patch, "patchType": "JSONPatch"})), false, "validating webhook may not return response.patch"),
-            (response_with(json!({"patchType": "JSONPatch"})), false, "validating webhook may not return response.patchType"),
-            (response_with(json!({"allowed": false, "patch": "e30=", "patchType": "Merge"})), true, ""),
-            (json!(null), true, "webhook response was absent"),
+            (response_with(json!({})), Mutating, ""),
+            (response_with(json!({"patch": patch, "patchType": "JSONPatch"})), Mutating, ""),
+            (response_with(json!({"uid": "v"})), Mutating, r#"expected response.uid="u", got "v""#),
+            (response_with(json!({"patch": patch})), Mutating, "webhook returned response.patch but not response.patchType"),
+            (response_with(json!({"patchType": "JSONPatch"})), Mutating, "webhook returned response.patchType but not response.patch"),
+            (response_with(json!({"patch": patch, "patchType": "Merge"})), Mutating, r#"webhook returned invalid response.patchType of "Merge""#),
+            (response_with(json!({"patch": patch, "patchType": "JSONPatch"})), Validating, "validating webhook may not return response.patch"),
+            (response_with(json!({"patchType": "JSONPatch"})), Validating, "validating webhook may not return response.patchType"),
+            (response_with(json!({"allowed": false, "patch": "e30=", "patchType": "Merge"})), Mutating, ""),
+            (json!(null), Mutating, "webhook response was absent"),
         ];
-        for (response, mutating, expected) in cases {
-            let got = parse_response(response.clone(), ReviewVersion::V1, mutating)
+        for (response, webhook_type, expected) in cases {
+            let got = parse_response(response.clone(), ReviewVersion::V1, webhook_type)
                 .map_err(|error| error.to_string())
                 .err()
                 .unwrap_or_default();
             assert_eq!(got, expected, "{response}");
         }
         // A response in the version `v1beta1` needs neither `uid` nor `patchType`.
-        let verdict =
-            parse_response(json!({"allowed": true, "patch": patch}), ReviewVersion::V1Beta1, true)
-                .unwrap();
+        let verdict = parse_response(
+            json!({"allowed": true, "patch": patch}),
+            ReviewVersion::V1Beta1,
+            Mutating,
+        )
+        .unwrap();
         assert_eq!(verdict.patch.unwrap()[0]["op"], "add");
-        let plain =
-            WebhookResponse::parse(json!({"response": {"uid": "u"}}), ReviewVersion::V1, "u", true);
+        let plain = WebhookResponse::parse(
+            json!({"response": {"uid": "u"}}),
+            ReviewVersion::V1,
+            "u",
+            Mutating,
+        );
         let expected =
             "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got /, Kind=";
         assert_eq!(plain.unwrap_err().to_string(), expected);
         for garbage in [json!([]), json!("x"), json!({"response": {"allowed": "yes"}})] {
-            assert!(WebhookResponse::parse(garbage, ReviewVersion::V1, "u", true).is_err());
+            assert!(WebhookResponse::parse(garbage, ReviewVersion::V1, "u", Mutating).is_err());
         }
     }
 
@@ -243,7 +257,7 @@ mod tests {
             let response = json!({"uid": "u", "allowed": true, "patch": patch, "patchType": "JSONPatch",
                 "warnings": [null], "auditAnnotations": {"a": null}, "status": null});
             assert_eq!(
-                parse_response(response, ReviewVersion::V1, true).unwrap().patch,
+                parse_response(response, ReviewVersion::V1, Mutating).unwrap().patch,
                 Some(json!([{}]))
             );
         }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::answer::{WebhookResponse, rejection_status};
-use super::hook::ReviewVersion;
+use super::hook::{ReviewVersion, WebhookType};
 use crate::error::ApiError;
 
 /// Parses `answer` as a webhook's response to the review with the UID `u`. Tries both
@@ -12,8 +12,9 @@ use crate::error::ApiError;
 pub(crate) fn parse_response_for_all_webhook_types(answer: &Value) -> Option<Value> {
     let mut patch = None;
     for version in [ReviewVersion::V1, ReviewVersion::V1Beta1] {
-        for mutating in [false, true] {
-            let Ok(verdict) = WebhookResponse::parse(answer.clone(), version, "u", mutating) else {
+        for webhook_type in [WebhookType::Validating, WebhookType::Mutating] {
+            let Ok(verdict) = WebhookResponse::parse(answer.clone(), version, "u", webhook_type)
+            else {
                 continue;
             };
             let mut response = ApiError::from_webhook_status(rejection_status("w", verdict.status))

@@ -4,12 +4,19 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use k8s_openapi::api::admissionregistration::v1::{
+    MatchResources, MutatingWebhook, NamedRuleWithOperations, RuleWithOperations,
+};
+use serde::Deserialize;
 use serde_json::{Value, json};
-use skiff_api::untyped::{items, text};
+use skiff_api::expressions::admission::Options;
+use skiff_api::meta;
 use tokio::sync::Semaphore;
 
 use crate::admission::conditions::MatchConditions;
+use crate::admission::configurations::Configuration;
 use crate::admission::matching::RequestMatcher;
+use crate::authz::typed;
 use crate::extensions::service_client::{
     CallError, HttpsClient, InvalidWebhookResponse, ServerConfig, ServerConfigError, ServiceClient,
     parse_client_config,
@@ -19,6 +26,13 @@ use crate::extensions::service_client::{
 /// writes may call the webhook again. Without this limit, such a webhook could fill the API server
 /// with its own requests.
 const MAX_CONCURRENT_CALLS: usize = 64;
+
+/// Says whether a webhook may change the object, or may only reject the request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WebhookType {
+    Mutating,
+    Validating,
+}
 
 /// The API version of the `AdmissionReview` objects that the API server exchanges with a webhook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,42 +92,60 @@ pub(super) struct Webhook {
     call_permits: Semaphore,
 }
 
-impl Webhook {
-    /// Parses all webhooks of a MutatingWebhookConfiguration or ValidatingWebhookConfiguration.
-    pub(super) fn parse_all(configuration: &Value) -> Vec<Self> {
-        let name = text(&configuration["metadata"]["name"]);
-        let mut count_by_name = HashMap::new();
-        let hooks = items(&configuration["webhooks"]).iter().map(|hook| {
-            let mut hook = Self::parse_webhook_entry(name, hook);
-            let nth = count_by_name.entry(hook.name.clone()).or_insert(0);
-            hook.uid = format!("{name}/{}/{nth}", hook.name);
-            *nth += 1;
-            hook
-        });
-        hooks.collect()
-    }
+/// The webhooks of either kind of configuration. A validating webhook has the same fields as a
+/// mutating webhook, except for `reinvocationPolicy`.
+#[derive(Default, Deserialize)]
+struct WebhookList {
+    webhooks: Option<Vec<MutatingWebhook>>,
+}
 
-    fn parse_webhook_entry(configuration: &str, hook: &Value) -> Self {
-        let versions: Vec<&str> =
-            items(&hook["admissionReviewVersions"]).iter().filter_map(Value::as_str).collect();
+impl Configuration for Vec<Webhook> {
+    /// Parses all webhooks of a MutatingWebhookConfiguration or ValidatingWebhookConfiguration.
+    fn parse(configuration: &Value) -> serde_json::Result<Self> {
+        let name = meta::name(configuration);
+        let list: WebhookList = typed::decode(configuration)?;
+        let mut count_by_name = HashMap::new();
+        let hooks = list.webhooks.into_iter().flatten().map(|hook| {
+            let nth = count_by_name.entry(hook.name.clone()).or_insert(0);
+            let uid = format!("{name}/{}/{nth}", hook.name);
+            *nth += 1;
+            Webhook::new(name, uid, hook)
+        });
+        Ok(hooks.collect())
+    }
+}
+
+impl Webhook {
+    fn new(configuration: &str, uid: String, hook: MutatingWebhook) -> Self {
         // Use the first version in `admissionReviewVersions` that Skiff supports.
-        let supported_version =
-            versions.iter().find(|version| matches!(**version, "v1" | "v1beta1"));
+        let mut versions = hook.admission_review_versions.iter().map(String::as_str);
+        let review_version = match versions.find(|version| matches!(*version, "v1" | "v1beta1")) {
+            Some("v1beta1") => ReviewVersion::V1Beta1,
+            _ => ReviewVersion::V1,
+        };
+        let matcher = RequestMatcher::new(MatchResources {
+            resource_rules: Some(
+                hook.rules.into_iter().flatten().map(rule_for_all_names).collect(),
+            ),
+            exclude_resource_rules: None,
+            match_policy: hook.match_policy,
+            namespace_selector: hook.namespace_selector,
+            object_selector: hook.object_selector,
+        });
+        let conditions = hook.match_conditions.unwrap_or_default();
+        let timeout_seconds = hook.timeout_seconds.and_then(|seconds| u64::try_from(seconds).ok());
         Self {
             configuration: configuration.to_owned(),
-            name: text(&hook["name"]).to_owned(),
-            uid: String::new(),
-            matcher: RequestMatcher::parse(hook),
-            conditions: MatchConditions::compile(&hook["matchConditions"], false),
-            ignores_failure: hook["failurePolicy"] == "Ignore",
-            allows_dry_run: matches!(hook["sideEffects"].as_str(), Some("None" | "NoneOnDryRun")),
-            allows_reinvocation: hook["reinvocationPolicy"] == "IfNeeded",
-            review_version: match supported_version {
-                Some(&"v1beta1") => ReviewVersion::V1Beta1,
-                _ => ReviewVersion::V1,
-            },
-            timeout: Duration::from_secs(hook["timeoutSeconds"].as_u64().unwrap_or(10).max(1)),
-            target: parse_client_config(&hook["clientConfig"]),
+            name: hook.name,
+            uid,
+            matcher,
+            conditions: MatchConditions::compile(&conditions, &Options::default()),
+            ignores_failure: hook.failure_policy.as_deref() == Some("Ignore"),
+            allows_dry_run: matches!(hook.side_effects.as_str(), "None" | "NoneOnDryRun"),
+            allows_reinvocation: hook.reinvocation_policy.as_deref() == Some("IfNeeded"),
+            review_version,
+            timeout: Duration::from_secs(timeout_seconds.unwrap_or(10).max(1)),
+            target: parse_client_config(&json!(hook.client_config)),
             client: OnceLock::new(),
             call_permits: Semaphore::new(MAX_CONCURRENT_CALLS),
         }
@@ -139,5 +171,18 @@ impl Webhook {
             return Err(HookError::Busy);
         };
         client.post_review(path, &review, self.timeout).await.map_err(HookError::Call)
+    }
+}
+
+/// Converts a webhook's rule to the form of a policy's rule, which can also list object names.
+fn rule_for_all_names(rule: RuleWithOperations) -> NamedRuleWithOperations {
+    let RuleWithOperations { api_groups, api_versions, operations, resources, scope } = rule;
+    NamedRuleWithOperations {
+        api_groups,
+        api_versions,
+        operations,
+        resource_names: None,
+        resources,
+        scope,
     }
 }

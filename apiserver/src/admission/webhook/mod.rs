@@ -12,6 +12,7 @@ mod answer;
 pub(crate) mod fuzzing;
 mod hook;
 
+use std::fmt;
 use std::sync::Arc;
 
 use futures::future::join_all;
@@ -22,23 +23,21 @@ use skiff_api::patch::apply_json;
 use skiff_api::untyped::Place as _;
 
 use super::cel_policy::TimeSlice;
+use super::configurations::Configurations;
 use super::conversion::WebhookConversions;
 use super::matching::is_exempt_from_webhooks;
 use super::reinvocation::ReinvocationState;
 use super::{Attributes, review};
 use crate::error::ApiError;
 use crate::extensions::service_client::ServiceClient;
-use crate::stored::parsed::ParsedObjects;
 use answer::WebhookResponse;
-use hook::{HookError, Webhook};
-
-const GROUP: &str = "admissionregistration.k8s.io";
+use hook::{HookError, Webhook, WebhookType};
 
 /// Calls the admission webhooks of all MutatingWebhookConfigurations and
 /// ValidatingWebhookConfigurations.
 pub(crate) struct Webhooks {
-    mutating: ParsedObjects<Vec<Webhook>>,
-    validating: ParsedObjects<Vec<Webhook>>,
+    mutating: Configurations<Vec<Webhook>>,
+    validating: Configurations<Vec<Webhook>>,
     conversions: WebhookConversions,
     services: Arc<ServiceClient>,
 }
@@ -60,16 +59,8 @@ impl From<ApiError> for WebhookFailure {
 impl Webhooks {
     pub(super) fn new(services: Arc<ServiceClient>) -> Self {
         Self {
-            mutating: ParsedObjects::new(
-                GROUP,
-                "mutatingwebhookconfigurations",
-                Webhook::parse_all,
-            ),
-            validating: ParsedObjects::new(
-                GROUP,
-                "validatingwebhookconfigurations",
-                Webhook::parse_all,
-            ),
+            mutating: Configurations::new("mutatingwebhookconfigurations"),
+            validating: Configurations::new("validatingwebhookconfigurations"),
             conversions: WebhookConversions(Arc::clone(&services)),
             services,
         }
@@ -82,7 +73,7 @@ impl Webhooks {
         mut object: Option<&mut Value>,
         round: &mut ReinvocationState,
     ) -> Result<(), ApiError> {
-        let configurations = read_webhook_configurations(&self.mutating, request);
+        let configurations = read_webhook_configurations(&self.mutating, request)?;
         if configurations.is_empty() {
             return Ok(());
         }
@@ -112,14 +103,14 @@ impl Webhooks {
             let result =
                 Box::pin(self.call_mutating_webhook(hook, request, version, object, shown)).await;
             let changed = matches!(result, Ok((true, _)));
-            annotate_mutation(request, hook, (round.is_second_round, index), changed);
+            let position = CallPosition { is_second_round: round.is_second_round, index };
+            annotate_mutation(request, hook, position, changed);
             if let Ok((true, patch)) = &result {
-                annotate_patch(request, hook, (round.is_second_round, index), patch);
+                annotate_patch(request, hook, position, patch);
             }
             round.record_call(&hook.uid, changed, hook.allows_reinvocation);
             if let Err(failure) = result {
-                let suffix = annotation_key_suffix(round.is_second_round, index);
-                let annotation_key = format!("mutation.webhook.admission.k8s.io/{suffix}");
+                let annotation_key = format!("mutation.webhook.admission.k8s.io/{position}");
                 apply_failure_policy(request, hook, failure, &annotation_key)?;
             }
         }
@@ -138,7 +129,9 @@ impl Webhooks {
         object: Option<&mut Value>,
         shown: Option<Value>,
     ) -> Result<(bool, Value), WebhookFailure> {
-        let verdict = self.call_webhook(hook, request, version, shown.as_ref(), true).await?;
+        let verdict = self
+            .call_webhook(hook, request, version, shown.as_ref(), WebhookType::Mutating)
+            .await?;
         let Some(patch) = verdict.patch else { return Ok((false, Value::Null)) };
         let Some((object, mut shown)) = object.zip(shown) else {
             let why = format!(
@@ -166,7 +159,7 @@ impl Webhooks {
         request: &Attributes<'_>,
         object: Option<&Value>,
     ) -> Result<(), ApiError> {
-        let configurations = read_webhook_configurations(&self.validating, request);
+        let configurations = read_webhook_configurations(&self.validating, request)?;
         if configurations.is_empty() {
             return Ok(());
         }
@@ -192,12 +185,15 @@ impl Webhooks {
         let results =
             join_all(calls.iter().map(async |(index, hook, version, shown, converted)| {
                 let request = &converted.request_with_converted_old_object(request);
-                match self.call_webhook(hook, request, version, shown.as_ref(), false).await {
+                let result = self
+                    .call_webhook(hook, request, version, shown.as_ref(), WebhookType::Validating)
+                    .await;
+                match result {
                     Ok(_) => Ok(()),
                     Err(failure) => {
-                        let suffix = annotation_key_suffix(false, *index);
+                        let position = CallPosition { is_second_round: false, index: *index };
                         let annotation_key =
-                            format!("validating.webhook.admission.k8s.io/{suffix}");
+                            format!("validating.webhook.admission.k8s.io/{position}");
                         apply_failure_policy(request, hook, failure, &annotation_key)
                     }
                 }
@@ -213,7 +209,7 @@ impl Webhooks {
         request: &Attributes<'_>,
         version: &'static Resource,
         object: Option<&Value>,
-        mutating: bool,
+        webhook_type: WebhookType,
     ) -> Result<WebhookResponse, WebhookFailure> {
         if request.dry_run && !hook.allows_dry_run {
             let why = format!("admission webhook {:?} does not support dry run", hook.name);
@@ -222,7 +218,7 @@ impl Webhooks {
         let uid = uuid::Uuid::new_v4().to_string();
         let mut admission_request = review::admission_request(request, version);
         admission_request.put(&["uid"], uid.as_str());
-        if mutating && review::has_generated_name(request) {
+        if webhook_type == WebhookType::Mutating && review::has_generated_name(request) {
             // Remove a name that the server has generated from `generateName`. Mutating webhooks do
             // not expect the name, because Kubernetes generates it only after calling them.
             admission_request.as_object_mut().map(|fields| fields.remove("name"));
@@ -235,7 +231,7 @@ impl Webhooks {
             .send_review(&self.services, &admission_request)
             .await
             .map_err(WebhookFailure::Call)?;
-        let verdict = WebhookResponse::parse(response, hook.review_version, &uid, mutating)
+        let verdict = WebhookResponse::parse(response, hook.review_version, &uid, webhook_type)
             .map_err(|why| WebhookFailure::Call(HookError::Answer(why)))?;
         for (key, value) in &verdict.annotations {
             request.recorder.annotate(&format!("{}/{key}", hook.name), value.as_str());
@@ -261,11 +257,11 @@ impl Webhooks {
 /// and so do in-process requests that are marked with `SkipWebhooks`. So does an internal step of
 /// another request, which the webhooks have already checked.
 fn read_webhook_configurations(
-    source: &ParsedObjects<Vec<Webhook>>,
+    source: &Configurations<Vec<Webhook>>,
     request: &Attributes<'_>,
-) -> Vec<Arc<Vec<Webhook>>> {
+) -> Result<Vec<Arc<Vec<Webhook>>>, ApiError> {
     if request.already_reviewed || is_exempt_from_webhooks(request) {
-        return Vec::new();
+        return Ok(Vec::new());
     }
     source.read(&request.objects.store().snapshot())
 }
@@ -307,42 +303,42 @@ fn apply_failure_policy(
     Ok(())
 }
 
-/// Returns the last part of the key of a webhook's audit annotation, such as `round_0_index_2`. The
-/// round is 0 for the webhook's first call, and 1 if it is called again for the same request. The
-/// index is the webhook's position among all webhooks.
-fn annotation_key_suffix(is_second_round: bool, index: usize) -> String {
-    format!("round_{}_index_{index}", usize::from(is_second_round))
+/// Identifies one call of a webhook within a request. It is displayed like `round_0_index_2`, which
+/// is the last part of the keys of the call's audit annotations.
+#[derive(Clone, Copy)]
+struct CallPosition {
+    /// Whether the webhook is called again for the same request.
+    is_second_round: bool,
+    /// The webhook's position among all webhooks.
+    index: usize,
+}
+
+impl fmt::Display for CallPosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "round_{}_index_{}", usize::from(self.is_second_round), self.index)
+    }
 }
 
 fn annotate_mutation(
     request: &Attributes<'_>,
     hook: &Webhook,
-    (is_second_round, index): (bool, usize),
+    position: CallPosition,
     mutated: bool,
 ) {
     let value = json!({
         "configuration": hook.configuration, "webhook": hook.name, "mutated": mutated,
     });
-    let key = format!(
-        "mutation.webhook.admission.k8s.io/{}",
-        annotation_key_suffix(is_second_round, index)
-    );
+    let key = format!("mutation.webhook.admission.k8s.io/{position}");
     request.recorder.annotate(&key, value.to_string());
 }
 
-fn annotate_patch(
-    request: &Attributes<'_>,
-    hook: &Webhook,
-    (is_second_round, index): (bool, usize),
-    patch: &Value,
-) {
+fn annotate_patch(request: &Attributes<'_>, hook: &Webhook, position: CallPosition, patch: &Value) {
     let value = json!({
         "configuration": hook.configuration,
         "webhook": hook.name,
         "patch": patch,
         "patchType": "JSONPatch",
     });
-    let key =
-        format!("patch.webhook.admission.k8s.io/{}", annotation_key_suffix(is_second_round, index));
+    let key = format!("patch.webhook.admission.k8s.io/{position}");
     request.recorder.annotate_with_object_content(&key, value.to_string());
 }

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use k8s_openapi::api::networking::v1::IngressSpec;
 use serde_json::Value;
 use skiff_api::gateway::{CLASS_ANNOTATION, DEFAULT_CLASS_ANNOTATION};
 use skiff_api::meta;
@@ -19,7 +20,7 @@ pub(crate) struct DefaultIngressClass;
 impl Plugin for DefaultIngressClass {
     fn mutate(&self, request: &Attributes<'_>, ingress: &mut Value) -> Result<(), ApiError> {
         if !request.creates(GROUP, "ingresses")
-            || ingress["spec"]["ingressClassName"].is_string()
+            || request.decode_spec::<IngressSpec>(ingress)?.ingress_class_name.is_some()
             || meta::annotation(ingress, CLASS_ANNOTATION).is_some()
         {
             return Ok(());

@@ -14,6 +14,7 @@ use skiff_api::mesh::policy::has_access_rule;
 use skiff_api::meta;
 
 use crate::admission::{Attributes, Plugin};
+use crate::authz::typed::spec_of;
 use crate::error::ApiError;
 
 pub(crate) struct RoutePolicies;
@@ -35,9 +36,9 @@ impl Plugin for RoutePolicies {
 }
 
 fn check_policy(request: &Attributes<'_>, policy: &Value) -> Result<(), ApiError> {
-    let spec = policy.get("spec");
-    let is_unchanged = request.old_object_or_null().get("spec") == spec;
-    if is_unchanged || !spec.is_some_and(has_access_rule) {
+    let spec = spec_of(policy);
+    let is_unchanged = spec_of(request.old_object_or_null()) == spec;
+    if is_unchanged || !has_access_rule(spec) {
         return Ok(());
     }
     let stored = StoredObjects { request, written: None };
@@ -53,7 +54,7 @@ fn check_policy(request: &Attributes<'_>, policy: &Value) -> Result<(), ApiError
 fn check_target(request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
     let namespace = request.namespace();
     for policy in request.objects.list(POLICY_GROUP, "trafficpolicies", namespace) {
-        if !policy.get("spec").is_some_and(has_access_rule) {
+        if !has_access_rule(spec_of(&policy)) {
             continue;
         }
         let [before, after] = [None, Some(object)]
