@@ -96,8 +96,10 @@ fn simulate_create_and_read(resource: &'static Resource, mut object: Value) {
         Warnings::about(&object, warn);
     }
     let policy = Policy { level: Level::Restricted, version: Version::Latest };
-    if let Some(pod) = pod_security::template(group, plural, &object) {
-        pod_security::violations(policy, pod);
+    if let Some(pod) = pod_security::template(group, plural, &object)
+        && let Ok(pod) = skiff_codec::decode(pod)
+    {
+        pod_security::violations(policy, &pod);
     }
     quota::usage(group, plural, &object, Timestamp::UNIX_EPOCH);
     if errors.is_empty() {

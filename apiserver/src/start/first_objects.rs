@@ -201,5 +201,5 @@ async fn ensure_essential_objects(
     let endpoints = masters.as_endpoints(&addresses);
     let objects =
         bootstrap::ensure_initial_objects(&client, config, &masters.pki, &endpoints).await;
-    authz::bootstrap::ensure_default_roles_and_bindings(&client, config.mode).await.and(objects)
+    authz::bootstrap::ensure(&client, config.mode).await.and(objects)
 }

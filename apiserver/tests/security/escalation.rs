@@ -141,10 +141,8 @@ async fn only_the_control_plane_and_administrators_set_a_pod_range() {
     let n1 = node_user("n1");
     let uri = "/api/v1/nodes/n1";
     let node = "{metadata: {name: n1}, spec: {podCIDRs: [10.9.0.0/24, 'fd09::/64']}}";
-    let created = send_yaml_as(&server, &n1, "POST", "/api/v1/nodes", node).await.expect(201);
-    assert!(!created["spec"].to_string().contains("podCIDR"), "{created}");
-    let preferred = &created["metadata"]["annotations"]["skiff.dev/preferred-pod-cidrs"];
-    assert_eq!(preferred, "10.9.0.0/24,fd09::/64");
+    send_yaml_as(&server, &n1, "POST", "/api/v1/nodes", node).await.expect(403);
+    send_yaml_as(&server, &n1, "POST", "/api/v1/nodes", "metadata: {name: n1}").await.expect(201);
     for patch in ["spec: {podCIDR: 10.9.0.0/24}", "spec: {podCIDRs: [10.9.0.0/24]}"] {
         send_yaml_as(&server, &n1, "PATCH", uri, patch).await.expect(403);
     }

@@ -25,7 +25,6 @@ use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service, Volume};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::ListParams;
 use kube::{Client, ResourceExt};
-use serde_json::json;
 use skiff_api::account::{NO_INLINE_NFS, is_account};
 use skiff_api::pod::is_static;
 use skiff_api::pod_security::{Level, Policies};
@@ -132,7 +131,9 @@ impl Permission {
         if is_account(&namespace.metadata) {
             return Ok(Self::Nothing);
         }
-        if Policies::of(&json!(namespace)).0.enforce.level == Level::Privileged {
+        let labels = namespace.labels();
+        let (policies, _) = Policies::from_labels(|key| labels.get(key).map(String::as_str));
+        if policies.enforce.level == Level::Privileged {
             return Ok(Self::Everything);
         }
         ForbiddenExports::read(client, data_dir).await.map(Self::Except)
@@ -208,6 +209,8 @@ fn parse_ip_addresses<'a>(texts: impl Iterator<Item = &'a String>) -> impl Itera
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::pod::fake_api::FakeApi;
     use crate::pod::testing::from_json;
