@@ -194,7 +194,8 @@ impl<'a> ObservedMasterState<'a> {
         // Save the end of the Raft log, which is later compared with the logs of other masters.
         // This comes after the checks above, because an outdated store must never count as being
         // ahead, however long its log is.
-        self.log_position = (Some(store.last_term()), store.stats().last_index);
+        let stats = store.stats();
+        self.log_position = (Some(stats.last_term), stats.last_index);
         if is_alone { State::Alone } else { State::Member }
     }
 

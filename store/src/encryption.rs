@@ -47,10 +47,6 @@ struct CipherKey {
 #[error("a value cannot be decrypted, because the encryption key is wrong or the data is damaged")]
 pub(crate) struct EncryptionError;
 
-// The public type `Backup` contains a `Cipher`, and must stay unwind safe for compatibility with
-// earlier releases. The lock from `parking_lot` does not implement this trait.
-impl std::panic::RefUnwindSafe for Cipher {}
-
 impl Cipher {
     /// Creates a cipher that encrypts and decrypts with `key`.
     pub(crate) fn new(key: &[u8; 32]) -> Result<Self, EncryptionError> {
@@ -63,30 +59,30 @@ impl Cipher {
         others: &[[u8; 32]],
     ) -> Result<Self, EncryptionError> {
         let cipher = Self { keys: RwLock::default(), random: SystemRandom::new() };
-        cipher.add_key(key, false)?;
+        cipher.add_key(key)?;
         for other_key in others {
-            cipher.add_key(other_key, false)?;
+            cipher.add_key(other_key)?;
         }
         Ok(cipher)
     }
 
-    /// Adds `key` to the keys that can decrypt. If `is_current` is true, new values are also
-    /// encrypted with `key` from now on.
-    pub(crate) fn add_key(&self, key: &[u8; 32], is_current: bool) -> Result<(), EncryptionError> {
+    /// Adds `key` to the keys that can decrypt.
+    pub(crate) fn add_key(&self, key: &[u8; 32]) -> Result<(), EncryptionError> {
         let unbound = UnboundKey::new(&AES_256_GCM, key).map_err(|_| EncryptionError)?;
         let new_key = CipherKey { key: LessSafeKey::new(unbound), fingerprint: fingerprint(key) };
         let mut keys = self.keys.write();
-        let index = match keys.iter().position(|key| key.fingerprint == new_key.fingerprint) {
-            Some(index) => index,
-            None => {
-                keys.push(Arc::new(new_key));
-                keys.len() - 1
-            }
-        };
-        if is_current {
-            // The first key in `keys` encrypts new values, so move the added key to the front.
-            keys[..=index].rotate_right(1);
+        if !keys.iter().any(|known| known.fingerprint == new_key.fingerprint) {
+            keys.push(Arc::new(new_key));
         }
+        Ok(())
+    }
+
+    /// Adds `key` to the keys that can decrypt, and encrypts all new values with it.
+    pub(crate) fn use_key(&self, key: &[u8; 32]) -> Result<(), EncryptionError> {
+        self.add_key(key)?;
+        // The first key encrypts new values, so move this key to the front.
+        let current = fingerprint(key);
+        self.keys.write().sort_by_key(|known| known.fingerprint != current);
         Ok(())
     }
 

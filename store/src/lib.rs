@@ -68,13 +68,10 @@ pub mod fuzzing;
 #[cfg(test)]
 mod sim;
 
-pub use disk::advance::{advance_revisions, advance_revisions_with};
-pub use disk::backup::{
-    Backup, BackupError, Contents, inspect, plain_entries, restore, restore_after,
-    restore_with_keys, restore_with_writes, verify,
-};
+pub use disk::advance::advance_revisions;
+pub use disk::backup::{Backup, BackupError, Contents, inspect, plain_entries, restore, verify};
 pub use disk::keyless::{encrypted_entry_names, restore_plain_entries};
-pub use disk::recovery::{ENTRY_KEY as RECOVERY_ENTRY_KEY, recovery_data, recovery_key_id};
+pub use disk::recovery::{RECOVERY_ENTRY_KEY, recovery_data, recovery_key_id};
 pub use disk::{REVISION_GAP, StoreConfig, awaits_group, renumber};
 pub use encryption::key_id;
 pub use etcd::{EtcdConfig, EtcdTls};

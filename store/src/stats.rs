@@ -36,6 +36,8 @@ pub struct Stats {
     pub lag: u64,
     /// Index of the newest log entry.
     pub last_index: u64,
+    /// The term of the newest log entry.
+    pub last_term: u64,
     /// Index of the newest applied log entry.
     pub applied_index: u64,
     /// The index of the last log entry that is included in a snapshot on disk.
@@ -103,7 +105,6 @@ pub(crate) struct Follower {
 
 /// A durable write to the log that took half a second or more.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct SlowSync {
     /// How long it took to write to the Raft log and sync it to disk.
     pub took: Duration,
@@ -160,6 +161,7 @@ impl Counters {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         stats.member = load(&self.member);
         stats.last_index = load(&self.last_index);
+        stats.last_term = load(&self.last_term);
         stats.snapshot_index = load(&self.snapshot_index);
         stats.loaded_index = load(&self.loaded_index);
         stats.log_bytes = load(&self.log_bytes);

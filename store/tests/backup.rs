@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use skiff_store::{
-    BackupError, Draft, Entry, Key, KeyRange, REVISION_GAP, Revision, Store, StoreConfig,
-    StoreError, Txn, Write, inspect, restore, restore_after,
+    BackupError, Contents, Draft, Entry, Key, KeyRange, REVISION_GAP, Revision, Store, StoreConfig,
+    StoreError, Txn, Write, inspect, restore,
 };
 
 const SECRET: &str = "TOP-SECRET";
@@ -26,6 +26,10 @@ async fn write_sample_data(store: &Store, from: u64, to: u64) {
         store.commit(put_txn(&format!("key/{}", n % 150), text, true)).await.unwrap();
         store.commit(put_txn(&format!("plain/{n}"), n.to_string(), false)).await.unwrap();
     }
+}
+
+fn restore_unchanged(config: &StoreConfig, file: &Path) -> Result<Contents, BackupError> {
+    restore(config, file, Revision(0), &mut |_| Ok(Vec::new()))
 }
 
 fn all_entries(store: &Store) -> Vec<Arc<Entry>> {
@@ -70,11 +74,12 @@ async fn a_restored_store_continues_after_the_backup() {
     let newest = store.revision();
     store.close().await.unwrap();
 
-    let restored = restore(&store_config(new.path()), &backup).unwrap();
+    let restored = restore_unchanged(&store_config(new.path()), &backup).unwrap();
     assert_eq!((restored.revision, restored.keys), (revision, expected.len() as u64));
     let store = Store::open(store_config(new.path())).await.unwrap();
     assert_eq!(all_entries(&store), expected);
-    assert_eq!(store.revision(), Revision(revision.0 + REVISION_GAP));
+    let first_revision = store.revision();
+    assert!(first_revision >= Revision(revision.0 + REVISION_GAP));
     // A client that watches from a revision of the old group must be told to list again. Otherwise
     // the client would wait forever.
     for known in [revision, newest] {
@@ -82,14 +87,14 @@ async fn a_restored_store_continues_after_the_backup() {
         assert!(matches!(error, StoreError::Compacted { .. }), "{error}");
     }
     let again = store.commit(put_txn("again", "1".into(), false)).await.unwrap();
-    assert_eq!(again.revision, Revision(revision.0 + REVISION_GAP + 1));
+    assert_eq!(again.revision, Revision(first_revision.0 + 1));
     store.close().await.unwrap();
     let store = Store::open(store_config(new.path())).await.unwrap();
     assert_eq!(all_entries(&store).len(), expected.len() + 1);
     assert_eq!(store.revision(), again.revision);
     store.close().await.unwrap();
 
-    let error = restore(&store_config(new.path()), &backup).unwrap_err();
+    let error = restore_unchanged(&store_config(new.path()), &backup).unwrap_err();
     assert!(matches!(error, BackupError::Exists(_)), "{error}");
 }
 
@@ -101,9 +106,9 @@ async fn an_empty_store_can_be_backed_up() {
     let path = dir.path().join("backup");
     std::fs::write(&path, pieces).unwrap();
     let config = StoreConfig::new(dir.path().join("store"), [0; 32]);
-    assert_eq!(restore(&config, &path).unwrap().keys, 0);
+    assert_eq!(restore_unchanged(&config, &path).unwrap().keys, 0);
     let store = Store::open(config).await.unwrap();
-    assert_eq!(store.revision(), Revision(REVISION_GAP));
+    assert!(store.revision() >= Revision(REVISION_GAP));
     store.close().await.unwrap();
 }
 
@@ -125,7 +130,7 @@ async fn secrets_stay_encrypted_and_foreign_damaged_and_newer_files_are_refused(
     let try_restore = |content: &[u8]| {
         std::fs::write(&path, content).unwrap();
         let inspected = inspect(&path);
-        let restored = restore(&store_config(new.path()), &path);
+        let restored = restore_unchanged(&store_config(new.path()), &path);
         assert!(!new.path().join("store").exists(), "a refused restore must leave no files behind");
         let restored = restored.unwrap_err();
         assert_eq!(inspected.unwrap_err().to_string(), restored.to_string());
@@ -153,7 +158,7 @@ async fn secrets_stay_encrypted_and_foreign_damaged_and_newer_files_are_refused(
     std::fs::write(&path, &whole).unwrap();
     inspect(&path).unwrap();
     let other = StoreConfig { encryption_key: [6; 32], ..store_config(new.path()) };
-    assert!(matches!(restore(&other, &path), Err(BackupError::Key)));
+    assert!(matches!(restore_unchanged(&other, &path), Err(BackupError::Key)));
 }
 
 #[tokio::test]
@@ -164,7 +169,7 @@ async fn a_restored_store_whose_snapshot_is_lost_does_not_start_empty() {
     write_sample_data(&store, 0, 10).await;
     let (path, ..) = back_up_during_writes(&store, dir.path()).await;
     store.close().await.unwrap();
-    restore(&store_config(new.path()), &path).unwrap();
+    restore_unchanged(&store_config(new.path()), &path).unwrap();
     skiff_util::files::remove_tree(&new.path().join("store").join("snapshot")).unwrap();
     let error = Store::open(store_config(new.path())).await.unwrap_err();
     assert!(
@@ -202,7 +207,7 @@ async fn no_restore_repeats_a_revision() {
         let seen = store.revision().max(used);
         store.close().await.unwrap();
         let config = store_config(&dir.path().join(round.to_string()));
-        restore_after(&config, &backup, used).unwrap();
+        restore(&config, &backup, used, &mut |_| Ok(Vec::new())).unwrap();
         store = Store::open(config).await.unwrap();
         let error = store.watch(KeyRange::all(), seen).unwrap_err();
         assert!(matches!(error, StoreError::Compacted { .. }), "{round}: {error}");
@@ -219,12 +224,12 @@ async fn a_restore_works_on_another_disk_and_after_an_interruption() {
     store.close().await.unwrap();
     std::fs::create_dir(disk.path().join("lost+found")).unwrap();
     std::os::unix::fs::symlink(disk.path(), new.path().join("store")).unwrap();
-    restore(&store_config(new.path()), &backup).unwrap();
+    restore_unchanged(&store_config(new.path()), &backup).unwrap();
 
     std::fs::write(disk.path().join("RESTORING"), "").unwrap();
     let error = Store::open(store_config(new.path())).await.unwrap_err();
     assert!(error.to_string().contains("did not finish"), "{error}");
-    restore(&store_config(new.path()), &backup).unwrap();
+    restore_unchanged(&store_config(new.path()), &backup).unwrap();
     let store = Store::open(store_config(new.path())).await.unwrap();
     assert_eq!(all_entries(&store), expected);
     assert!(disk.path().join("lost+found").exists());

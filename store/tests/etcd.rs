@@ -379,7 +379,8 @@ async fn reencrypted_values_need_only_the_new_key() {
     let new = EtcdConfig { encryption_key: [2; 32], ..etcd.config() };
     assert!(Store::etcd(new.clone()).await.is_err());
 
-    let restarted = Store::etcd_with_keys(new.clone(), &[[1; 32]], false).await.unwrap();
+    let with_both_keys = EtcdConfig { decryption_keys: vec![[1; 32]], ..new.clone() };
+    let restarted = Store::etcd(with_both_keys).await.unwrap();
     restarted.reencrypt().await.unwrap();
     let snapshot = Store::etcd(new).await.unwrap().snapshot();
     assert_eq!(snapshot.get("before").unwrap().value, "secret");

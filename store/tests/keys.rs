@@ -49,7 +49,8 @@ async fn a_former_key_opens_no_file() {
             "the store must not open with the new key alone"
         );
 
-        let store = Store::open_with_keys(config(new), &[old]).await.unwrap();
+        let with_both_keys = StoreConfig { decryption_keys: vec![old], ..config(new) };
+        let store = Store::open(with_both_keys).await.unwrap();
         // In odd rounds, write during the re-encryption. These writes stay in the log, so they must
         // be moved to the new log files.
         let writes = async {
@@ -87,7 +88,10 @@ async fn a_backup_keeps_its_key_and_is_restored_under_the_current_one() {
     std::fs::write(&file, Vec::from_iter(backup.flat_map(Result::unwrap))).unwrap();
 
     let config = StoreConfig::new(dir.path().join("second"), new);
-    assert!(matches!(skiff_store::restore(&config, &file), Err(BackupError::Key)));
-    skiff_store::restore_with_keys(&config, &[old], &file, Revision(0)).unwrap();
+    let restore = |config: &StoreConfig| {
+        skiff_store::restore(config, &file, Revision(0), &mut |_| Ok(Vec::new()))
+    };
+    assert!(matches!(restore(&config), Err(BackupError::Key)));
+    restore(&StoreConfig { decryption_keys: vec![old], ..config.clone() }).unwrap();
     assert_eq!(Store::open(config).await.unwrap().snapshot().get(NAME).unwrap().value, VALUE);
 }

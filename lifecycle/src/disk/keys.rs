@@ -46,8 +46,12 @@ impl ClusterKeys {
         dir: &Path,
         force_new_group: bool,
     ) -> Result<Store, StoreError> {
-        let config = StoreConfig { force_new_group, ..StoreConfig::new(dir, self.current) };
-        Store::open_with_keys(config, &self.others).await
+        let config = StoreConfig {
+            decryption_keys: self.others.clone(),
+            force_new_group,
+            ..StoreConfig::new(dir, self.current)
+        };
+        Store::open(config).await
     }
 }
 

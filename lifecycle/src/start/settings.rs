@@ -109,15 +109,20 @@ impl Settings {
         let record = Record::read(data_dir);
         let key =
             pki::encryption_key(data_dir).context("cannot read the key that encrypts secrets")?;
-        let others = pki::read_key_history(&pki::dir(data_dir))?;
+        let decryption_keys = pki::read_key_history(&pki::dir(data_dir))?;
         let pki = skiff_apiserver::open_pki(&api, &self.addresses)?;
         if let Some((endpoints, tls)) = self.etcd.clone() {
             let failed = format!(
                 "cannot use etcd at {}; check that etcd is running, and whether it requires TLS",
                 endpoints.join(",")
             );
-            let config = EtcdConfig { tls, ..EtcdConfig::new(endpoints, key) };
-            let store = Store::etcd_with_keys(config, &others, record.is_none()).await;
+            let config = EtcdConfig {
+                tls,
+                decryption_keys,
+                reserves_empty_etcd: record.is_none(),
+                ..EtcdConfig::new(endpoints, key)
+            };
+            let store = Store::etcd(config).await;
             return Ok((pki, store.context(failed)?));
         }
         let contact = Contact {
@@ -131,13 +136,15 @@ impl Settings {
             peers: Some(PeerConfig { contact, tls: pki.peer_client_config()?, moved }),
             joined_as: Membership::read(data_dir)?.map(|saved| saved.id),
             force_new_group,
+            decryption_keys,
+            election_timeout: self.election_timeout,
             ..StoreConfig::new(store_dir(data_dir), key)
         };
         if let Some(memory) = self.memory_bytes {
             config.history_bytes =
                 config.history_bytes.min((memory / HISTORY_MEMORY_DIVISOR) as usize);
         }
-        Ok((pki, Store::open_with_timeout(config, &others, self.election_timeout).await?))
+        Ok((pki, Store::open(config).await?))
     }
 
     /// Performs the last steps after the master's store has been opened and checked. This updates

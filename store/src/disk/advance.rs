@@ -31,19 +31,13 @@ use crate::view::{AppliedLogState, Snapshot};
 /// needed after the members were reset to older copies of their data. Clients may already have seen
 /// the revisions that would come next.
 ///
-/// The stores must be closed. `stores` has each store's configuration and its former encryption
-/// keys. If this function fails, start again with fresh copies of the stores.
-pub fn advance_revisions(stores: &[(StoreConfig, Vec<[u8; 32]>)]) -> Result<(), StoreError> {
-    advance_revisions_with(stores, &mut |_| Ok(Vec::new()))
-}
-
-/// Moves the closed stores of all members to an unused revision, as [`advance_revisions`] does, and
-/// also changes their data. `plan` receives the current data, and returns the writes to apply.
-pub fn advance_revisions_with(
-    stores: &[(StoreConfig, Vec<[u8; 32]>)],
+/// The stores must be closed. `plan` receives their data, and returns the writes to apply to it. If
+/// this function fails, start again with fresh copies of the stores.
+pub fn advance_revisions(
+    stores: &[StoreConfig],
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
 ) -> Result<(), StoreError> {
-    let opened = stores.iter().map(|(config, other_keys)| ReplayedStore::open(config, other_keys));
+    let opened = stores.iter().map(ReplayedStore::open);
     let mut replayed = opened.collect::<Result<Vec<_>, _>>()?;
 
     // The stores may belong to different Raft groups. For example, a store may be from before a
@@ -101,9 +95,10 @@ struct ReplayedStore<'a> {
 }
 
 impl<'a> ReplayedStore<'a> {
-    fn open(config: &'a StoreConfig, other_keys: &[[u8; 32]]) -> Result<Self, StoreError> {
+    fn open(config: &'a StoreConfig) -> Result<Self, StoreError> {
         let dir = &config.dir;
-        let cipher = Cipher::with_extra_decryption_keys(&config.encryption_key, other_keys);
+        let cipher =
+            Cipher::with_extra_decryption_keys(&config.encryption_key, &config.decryption_keys);
         let cipher = Arc::new(cipher.map_err(|error| disk_error(dir, &error))?);
         let LoadedStoreParts { member, log, mut machine, applied, lock, .. } =
             open(config, cipher.clone())?;

@@ -8,7 +8,7 @@
 //!
 //! [`Backup`] produces the file in pieces from an immutable snapshot. So a backup of any size
 //! blocks no writes and needs little memory. [`inspect`] verifies a file without the encryption
-//! key. [`restore_after`] creates a new group with a single member from a file.
+//! key. [`restore`] creates a new group with a single member from a file.
 //!
 //! A restored store continues at a higher revision than the old group or any earlier restore has
 //! used. See [`first_revision_after_recovery`]. A client that resumes a watch from an old revision
@@ -25,9 +25,9 @@ use bytes::Bytes;
 use raft::eraftpb::HardState;
 use ring::digest::{Context, SHA256};
 
-use super::recovery;
+use super::recovery::{self, RECOVERY_ENTRY_KEY};
 use super::{
-    FIRST_MEMBER, RESTORING_FILE, REVISION_GAP, StoreConfig, first_revision_after_recovery,
+    FIRST_MEMBER, RESTORING_FILE, StoreConfig, first_revision_after_recovery,
     write_format_version_file,
 };
 use crate::encryption::{Cipher, EncryptionError, fingerprint_to_key_id, key_id};
@@ -117,7 +117,7 @@ impl Backup {
     ) -> Result<Self, EncryptionError> {
         let mut entries = snapshot.entries().clone();
         let revision = snapshot.revision();
-        if let Some(stale) = entries.remove(recovery::ENTRY_KEY) {
+        if let Some(stale) = entries.remove(RECOVERY_ENTRY_KEY) {
             digest = digest.wrapping_sub(entry_digest(&stale));
         }
         if let Some((key, data)) = &recovery {
@@ -245,62 +245,26 @@ pub fn verify(file: &Path, keys: &[[u8; 32]]) -> Result<Contents, BackupError> {
 /// current time in microseconds. If the clock is behind, the store continues well after both the
 /// backup's revision and `used`. `used` is the newest revision that the caller has seen.
 ///
+/// `plan` receives the state in the backup, and returns the writes to apply to it. So the new store
+/// never exists without these writes. The backup may be encrypted with any key in `config`, and the
+/// new store needs only [`StoreConfig::encryption_key`].
+///
 /// The directory may be a symbolic link or a mount point, and it may contain other files. If the
 /// restore is interrupted, the store refuses to open, and the restore can be repeated.
-pub fn restore_after(
+pub fn restore(
     config: &StoreConfig,
-    file: &Path,
-    used: Revision,
-) -> Result<Contents, BackupError> {
-    restore_with_keys(config, &[], file, used)
-}
-
-/// Restores a backup like [`restore_after`], but the backup may also be encrypted with one of
-/// `other_keys`. The new store needs only the encryption key in `config`.
-pub fn restore_with_keys(
-    config: &StoreConfig,
-    other_keys: &[[u8; 32]],
-    file: &Path,
-    used: Revision,
-) -> Result<Contents, BackupError> {
-    restore_with_writes(config, other_keys, file, used, &mut |_| Ok(Vec::new()))
-}
-
-/// Restores a backup like [`restore_with_keys`], and modifies the data before it is written to the
-/// new store. `plan` receives the state in the backup, and returns the writes to apply. So the new
-/// store never exists without these writes.
-pub fn restore_with_writes(
-    config: &StoreConfig,
-    other_keys: &[[u8; 32]],
     file: &Path,
     used: Revision,
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
 ) -> Result<Contents, BackupError> {
-    let choose_revision =
-        |saved: Revision| first_revision_after_recovery(saved.max(used), SystemTime::now());
-    restore_at_revision(
-        config,
-        other_keys,
-        |cipher| load_backup(file, cipher),
-        choose_revision,
-        plan,
-    )
+    create_store(config, |cipher| load_backup(file, cipher), used, plan)
 }
 
-/// Restores a backup like [`restore_after`], but the new store's revision is always the backup's
-/// revision plus [`REVISION_GAP`]. Two restores of one file therefore use the same revisions. This
-/// is safe only if the clients have seen no other restore.
-pub fn restore(config: &StoreConfig, file: &Path) -> Result<Contents, BackupError> {
-    let choose_revision = |saved: Revision| Revision(saved.0 + REVISION_GAP);
-    let load = |cipher: &Cipher| load_backup(file, cipher);
-    restore_at_revision(config, &[], load, choose_revision, &mut |_| Ok(Vec::new()))
-}
-
-pub(super) fn restore_at_revision(
+/// Creates a store from the state that `load` returns. [`restore`] explains the other parameters.
+pub(super) fn create_store(
     config: &StoreConfig,
-    other_keys: &[[u8; 32]],
     load: impl FnOnce(&Cipher) -> Result<StateMachine, BackupError>,
-    choose_revision: impl FnOnce(Revision) -> Revision,
+    used: Revision,
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
 ) -> Result<Contents, BackupError> {
     let dir = &config.dir;
@@ -311,8 +275,9 @@ pub(super) fn restore_at_revision(
     {
         return Err(BackupError::Exists(dir.clone()));
     }
-    let cipher = Cipher::with_extra_decryption_keys(&config.encryption_key, other_keys)
-        .map_err(|_| BackupError::Key)?;
+    let cipher =
+        Cipher::with_extra_decryption_keys(&config.encryption_key, &config.decryption_keys)
+            .map_err(|_| BackupError::Key)?;
     let mut machine = load(&cipher)?;
     let saved_revision = machine.revision();
     apply_planned_writes(&mut machine, plan).map_err(|error| backup_disk_error(dir, &error))?;
@@ -326,7 +291,8 @@ pub(super) fn restore_at_revision(
         .iter()
         .try_for_each(|path| skiff_util::files::remove_tree(path))
         .map_err(to_backup_error)?;
-    write_store_files(dir, &machine, &cipher, choose_revision(machine.revision()))?;
+    let revision = first_revision_after_recovery(machine.revision().max(used), SystemTime::now());
+    write_store_files(dir, &machine, &cipher, revision)?;
     std::fs::remove_file(&restoring_marker).map_err(to_backup_error)?;
     skiff_util::files::sync_parent(&restoring_marker).map_err(to_backup_error)?;
     Ok(Contents { revision: saved_revision, keys: machine.entries().len() as u64 })
@@ -388,7 +354,7 @@ pub(super) fn scan_without_decrypting(
     let mut recovery = None;
     for _ in 0..contents.keys {
         let entry = wire::decode_raw_entry(&records.next_record()?)?;
-        if &*entry.key == recovery::ENTRY_KEY {
+        if &*entry.key == RECOVERY_ENTRY_KEY {
             recovery = Some(entry);
         } else {
             visit(entry);
@@ -420,7 +386,7 @@ fn load_backup(file: &Path, cipher: &Cipher) -> Result<StateMachine, BackupError
                 .into(),
         ));
     }
-    machine.set_or_delete_entry(recovery::ENTRY_KEY, None, header.contents.revision);
+    machine.set_or_delete_entry(RECOVERY_ENTRY_KEY, None, header.contents.revision);
     Ok(machine)
 }
 

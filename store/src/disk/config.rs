@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::checkpointer;
+use crate::core::timing::DEFAULT_ELECTION_TIMEOUT;
 use crate::peers::stream::PeerConfig;
 
 /// Options for opening a store.
@@ -15,6 +16,9 @@ pub struct StoreConfig {
     /// only with its original key, or with the key that the last
     /// [`Store::reencrypt`](crate::Store::reencrypt) used.
     pub encryption_key: [u8; 32],
+    /// Further encryption keys, which the store uses only to decrypt values. They are needed until
+    /// a key rotation has finished. Default: none.
+    pub decryption_keys: Vec<[u8; 32]>,
     /// The store keeps past changes for this long, so that watches can resume. The default is five
     /// minutes.
     pub history_window: Duration,
@@ -30,6 +34,9 @@ pub struct StoreConfig {
     /// The timeout for commits and linearizable reads. The default is 10 s. The store increases the
     /// timeout if disks or the network are slow.
     pub request_timeout: Duration,
+    /// The minimum election timeout. The default is 1 s, and a lower value has no effect. A longer
+    /// election timeout also lengthens the timeouts of requests and of connections to peers.
+    pub election_timeout: Duration,
     /// The log growth in bytes that triggers a snapshot. If the state is larger, the log must grow
     /// by the size of the state instead. The default is 8 MiB.
     pub snapshot_log_bytes: u64,
@@ -55,10 +62,12 @@ impl StoreConfig {
         Self {
             dir: dir.into(),
             encryption_key,
+            decryption_keys: Vec::new(),
             history_window: Duration::from_secs(300),
             history_bytes: 64 << 20,
             max_txn_bytes: 4 << 20,
             request_timeout: Duration::from_secs(10),
+            election_timeout: DEFAULT_ELECTION_TIMEOUT,
             snapshot_log_bytes: 8 << 20,
             kept_log_bytes: 8 << 20,
             peers: None,
@@ -76,7 +85,7 @@ impl StoreConfig {
 
 impl std::fmt::Debug for StoreConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Omit the encryption key, so that it never appears in logs.
+        // Omit the encryption keys, so that they never appear in logs.
         f.debug_struct("StoreConfig").field("dir", &self.dir).finish_non_exhaustive()
     }
 }

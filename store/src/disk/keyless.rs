@@ -3,10 +3,9 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
 
-use super::backup::{BackupError, Contents, restore_at_revision, scan_without_decrypting};
-use super::{StoreConfig, first_revision_after_recovery};
+use super::StoreConfig;
+use super::backup::{BackupError, Contents, create_store, scan_without_decrypting};
 use crate::state_machine::{Entries, StateMachine};
 use crate::types::{Key, Revision, StoreError, Write};
 use crate::view::Snapshot;
@@ -18,17 +17,15 @@ pub fn encrypted_entry_names(file: &Path) -> Result<Vec<Key>, BackupError> {
     Ok(names)
 }
 
-/// Restores a backup like [`restore_with_writes`](crate::restore_with_writes), but leaves out all
-/// encrypted entries. The encryption key in `config` is only used for the new store.
+/// Restores a backup like [`restore`](crate::restore), but leaves out all encrypted entries.
+/// The encryption key in `config` is only used for the new store.
 pub fn restore_plain_entries(
     config: &StoreConfig,
     file: &Path,
     used: Revision,
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
 ) -> Result<Contents, BackupError> {
-    let choose_revision =
-        |saved: Revision| first_revision_after_recovery(saved.max(used), SystemTime::now());
-    restore_at_revision(config, &[], |_| load_plain_entries(file), choose_revision, plan)
+    create_store(config, |_| load_plain_entries(file), used, plan)
 }
 
 fn load_plain_entries(file: &Path) -> Result<StateMachine, BackupError> {

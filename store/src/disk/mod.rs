@@ -50,7 +50,7 @@ use crate::view::AppliedLogState;
 use crate::view::history::WatchEventHistory;
 pub use config::StoreConfig;
 
-/// The version of the data directory's format that this release of Skiff reads and writes.
+/// The version of the data directory's format that this program reads and writes.
 const FORMAT_VERSION: u32 = 1;
 
 /// The name of a marker file that exists while a restore from a backup is incomplete.

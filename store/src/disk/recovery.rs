@@ -4,9 +4,9 @@
 //! For the store, the recovery entry is an ordinary unencrypted entry. Its value consists of the
 //! recovery key's fingerprint and the ciphertext.
 //!
-//! A backup may contain an outdated recovery entry, because earlier releases of Skiff do not know
-//! this entry. They restore it into the store, and then copy it into each new backup. To detect
-//! this, a recovery entry counts as valid only if its revision equals the revision of the backup.
+//! A store may contain the recovery entry of the backup that it was restored from, and an existing
+//! backup may contain a copy of that outdated entry. To detect this, a recovery entry counts as
+//! valid only if its revision equals the revision of the backup.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ use crate::types::{Entry, Revision};
 
 /// The name of a backup's recovery entry. If a running store has an entry with this name, that
 /// entry is never part of a backup. So the caller can keep the recovery key itself there.
-pub const ENTRY_KEY: &str = "/~store/recovery";
+pub const RECOVERY_ENTRY_KEY: &str = "/~store/recovery";
 
 /// Returns the fingerprint of the recovery key that opens a backup, or `None` if the backup was
 /// made without a recovery key.
@@ -34,7 +34,7 @@ pub fn recovery_data(file: &Path, key: &[u8; 32]) -> Result<Option<Bytes>, Backu
     if !cipher.has_key_id(&key_id) {
         return Ok(None);
     }
-    match cipher.decrypt(ENTRY_KEY, &encrypted) {
+    match cipher.decrypt(RECOVERY_ENTRY_KEY, &encrypted) {
         Ok(data) => Ok(Some(data)),
         Err(error) => Err(BackupError::Damaged(error.to_string())),
     }
@@ -48,10 +48,11 @@ pub(super) fn new_recovery_entry(
     revision: Revision,
 ) -> Result<Entry, EncryptionError> {
     let cipher = Cipher::new(key)?;
-    let value =
-        [&cipher.current_fingerprint()[..], &cipher.encrypt(ENTRY_KEY, data)?].concat().into();
+    let value = [&cipher.current_fingerprint()[..], &cipher.encrypt(RECOVERY_ENTRY_KEY, data)?]
+        .concat()
+        .into();
     Ok(Entry {
-        key: ENTRY_KEY.into(),
+        key: RECOVERY_ENTRY_KEY.into(),
         value,
         created: revision,
         modified: revision,
@@ -81,9 +82,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::memory().await.unwrap();
         let file = dir.path().join("backup");
-        // Simulate an earlier release, which restored a backup's recovery entry into the store.
+        // The store contains the recovery entry of the backup that it was restored from.
         let bytes = new_recovery_entry(&[9; 32], b"stale", Revision(1)).unwrap().value;
-        for (key, encrypted) in [("a", true), (ENTRY_KEY, false)] {
+        for (key, encrypted) in [("a", true), (RECOVERY_ENTRY_KEY, false)] {
             let draft = Draft { bytes: bytes.clone(), revision_at: None, encrypted };
             store.commit(Txn::default().write(Write::Put(key.into(), draft))).await.unwrap();
         }
@@ -100,6 +101,7 @@ mod tests {
             assert_eq!(recovery_data(&file, &[9; 32]).unwrap(), None);
         }
         let config = StoreConfig::new(dir.path().join("store"), [0; 32]);
-        assert_eq!(restore(&config, &file).unwrap().keys, 1);
+        let restored = restore(&config, &file, Revision(0), &mut |_| Ok(Vec::new())).unwrap();
+        assert_eq!(restored.keys, 1);
     }
 }

@@ -19,6 +19,13 @@ pub struct EtcdConfig {
     pub prefix: String,
     /// The key that encrypts the values marked `encrypted`. All masters must use the same key.
     pub encryption_key: [u8; 32],
+    /// Further encryption keys, which the store uses only to decrypt values. They are needed until
+    /// a key rotation has finished. Default: none.
+    pub decryption_keys: Vec<[u8; 32]>,
+    /// Whether the id of the encryption key is written to an empty etcd, which then refuses masters
+    /// with another key. The default is true. Turn it off if you expect etcd to contain data, and
+    /// will close the store if etcd is empty.
+    pub reserves_empty_etcd: bool,
     /// The store and etcd keep past changes for this long, so that watches can resume. The default
     /// is five minutes.
     pub history_window: Duration,
@@ -48,6 +55,8 @@ impl EtcdConfig {
             tls: None,
             prefix: "/skiff".into(),
             encryption_key,
+            decryption_keys: Vec::new(),
+            reserves_empty_etcd: true,
             history_window: Duration::from_secs(300),
             history_bytes: 64 << 20,
             max_txn_bytes: 1_500_000,
@@ -58,7 +67,7 @@ impl EtcdConfig {
 
 impl std::fmt::Debug for EtcdConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Omit the encryption key and the TLS key, so that they never appear in logs.
+        // Omit the encryption keys and the TLS key, so that they never appear in logs.
         f.debug_struct("EtcdConfig")
             .field("endpoints", &self.endpoints)
             .field("prefix", &self.prefix)

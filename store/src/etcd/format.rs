@@ -7,7 +7,7 @@ use super::proto::{
 use crate::encryption::Cipher;
 use crate::types::StoreError;
 
-/// The format version of the data in etcd that this release of Skiff reads and writes.
+/// The format version of the data in etcd that this program reads and writes.
 const FORMAT_VERSION: u32 = 1;
 
 /// Checks that the data in etcd has the expected format version and a known encryption key. If etcd

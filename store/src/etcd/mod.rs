@@ -60,7 +60,6 @@ use writer::timeout_error;
 /// until the store is closed or all its handles are dropped.
 pub(crate) async fn open(
     config: &EtcdConfig,
-    reserve: bool,
     cipher: Arc<Cipher>,
     requests: mpsc::Receiver<Request>,
 ) -> Result<Writer, StoreError> {
@@ -74,7 +73,7 @@ pub(crate) async fn open(
     };
     client.channel.select_working_endpoint(|| client.newest_revision()).await?;
     let opening = async {
-        check_etcd_data_format(&client, &cipher, reserve).await?;
+        check_etcd_data_format(&client, &cipher, config.reserves_empty_etcd).await?;
         InMemoryEtcdMirror::load(client.clone(), cipher.clone(), config).await
     };
     let mirror = timeout(config.request_timeout, opening)

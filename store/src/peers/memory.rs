@@ -27,11 +27,6 @@ impl std::fmt::Debug for MemoryNetwork {
     }
 }
 
-// `MemoryNetwork` is a public type, and must keep both traits for compatibility with earlier
-// releases. The mutex from `parking_lot` does not provide them automatically.
-impl std::panic::UnwindSafe for MemoryNetwork {}
-impl std::panic::RefUnwindSafe for MemoryNetwork {}
-
 impl MemoryNetwork {
     /// Disconnects member `id` from all other members.
     pub fn cut(&self, id: u64) {

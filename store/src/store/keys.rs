@@ -33,14 +33,14 @@ impl Store {
 
     /// Lets this member decrypt values that were encrypted with `key`.
     pub fn add_key(&self, key: &[u8; 32]) -> Result<(), StoreError> {
-        self.inner.cipher.add_key(key, false).map_err(encryption_to_store_error)
+        self.inner.cipher.add_key(key).map_err(encryption_to_store_error)
     }
 
     /// Encrypts all new values with `key`. First waits for the running commits that use the
     /// previous key.
     pub async fn use_key(&self, key: &[u8; 32]) -> Result<(), StoreError> {
         let _exclusive_guard = self.inner.key_change_lock.write().await;
-        self.inner.cipher.add_key(key, true).map_err(encryption_to_store_error)
+        self.inner.cipher.use_key(key).map_err(encryption_to_store_error)
     }
 
     /// Encrypts all saved data again with the current key. This rewrites this member's files, or

@@ -78,10 +78,12 @@ pub(super) struct StoreStartSettings {
 impl StoreStartSettings {
     pub(super) fn new(
         encryption_key: &[u8; 32],
+        decryption_keys: &[[u8; 32]],
         max_txn_bytes: usize,
         request_timeout: Duration,
     ) -> Result<Self, StoreError> {
-        let cipher = Cipher::new(encryption_key).map_err(encryption_to_store_error)?;
+        let cipher = Cipher::with_extra_decryption_keys(encryption_key, decryption_keys)
+            .map_err(encryption_to_store_error)?;
         Ok(Self {
             cipher: Arc::new(cipher),
             backend: StorageBackend::Memory,
@@ -92,14 +94,6 @@ impl StoreStartSettings {
             transport: Arc::new(NoPeersTransport),
             streams: None,
         })
-    }
-
-    /// Adds keys that the store uses only for decryption.
-    pub(super) fn with_decryption_keys(self, keys: &[[u8; 32]]) -> Result<Self, StoreError> {
-        for key in keys {
-            self.cipher.add_key(key, false).map_err(encryption_to_store_error)?;
-        }
-        Ok(self)
     }
 
     /// Creates the handle for a running store. `thread` is the driver's thread. It is `None` on

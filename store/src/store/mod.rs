@@ -88,28 +88,8 @@ impl Store {
     /// Opens the store in `config.dir`, or creates a new store there. When this returns, all
     /// acknowledged writes are readable, and the store accepts new writes.
     pub async fn open(config: StoreConfig) -> Result<Self, StoreError> {
-        Self::open_with_keys(config, &[]).await
-    }
-
-    /// Opens or creates the store in `config.dir`, like [`Store::open`]. `other_keys` are
-    /// additional encryption keys, which the store uses only to decrypt values.
-    pub async fn open_with_keys(
-        config: StoreConfig,
-        other_keys: &[[u8; 32]],
-    ) -> Result<Self, StoreError> {
-        Self::open_with_timeout(config, other_keys, DEFAULT_ELECTION_TIMEOUT).await
-    }
-
-    /// Like [`Store::open_with_keys`], but also sets the minimum election timeout, which is at
-    /// least one second. A longer election timeout also lengthens the timeouts of requests and of
-    /// connections to peers.
-    pub async fn open_with_timeout(
-        config: StoreConfig,
-        other_keys: &[[u8; 32]],
-        election_timeout: Duration,
-    ) -> Result<Self, StoreError> {
-        let mut settings = launch_settings(&config)?.with_decryption_keys(other_keys)?;
-        settings.election_timeout = election_timeout.max(DEFAULT_ELECTION_TIMEOUT);
+        let mut settings = launch_settings(&config)?;
+        settings.election_timeout = config.election_timeout.max(DEFAULT_ELECTION_TIMEOUT);
         settings.backend = StorageBackend::Disk(config.dir.clone());
 
         // A store with peers talks to them over network streams.
@@ -125,32 +105,14 @@ impl Store {
     /// Opens a store on an external etcd cluster. When this returns, all data in etcd is readable.
     /// A leader is elected soon afterwards.
     pub async fn etcd(config: EtcdConfig) -> Result<Self, StoreError> {
-        Self::etcd_with_keys(config, &[], true).await
-    }
-
-    /// Opens a store on etcd like [`Store::etcd`], but does not write the id of this encryption key
-    /// to an empty etcd. Such an etcd can then still be used with another key. Use this if you
-    /// expect etcd to contain data, and will close the store if it is empty.
-    pub async fn existing_etcd(config: EtcdConfig) -> Result<Self, StoreError> {
-        Self::etcd_with_keys(config, &[], false).await
-    }
-
-    /// Opens a store on an external etcd cluster, whose values may also be encrypted with one of
-    /// `other_keys`. If `reserve` is true and etcd is empty, the id of the current encryption key
-    /// is written to etcd. Masters with another key are then refused.
-    pub async fn etcd_with_keys(
-        config: EtcdConfig,
-        other_keys: &[[u8; 32]],
-        reserve: bool,
-    ) -> Result<Self, StoreError> {
         let mut settings = StoreStartSettings::new(
             &config.encryption_key,
+            &config.decryption_keys,
             config.max_txn_bytes,
             config.request_timeout,
-        )?
-        .with_decryption_keys(other_keys)?;
+        )?;
         let (requests_tx, requests_rx) = mpsc::channel(QUEUE_CAPACITY);
-        let writer = etcd::open(&config, reserve, settings.cipher.clone(), requests_rx).await?;
+        let writer = etcd::open(&config, settings.cipher.clone(), requests_rx).await?;
         let shared = writer.shared.clone();
         settings.backend = StorageBackend::Etcd(writer);
         Ok(settings.into_store(shared, requests_tx, None))
@@ -428,11 +390,6 @@ impl Store {
         stats
     }
 
-    /// The term of the log entry at [`Stats::last_index`].
-    pub fn last_term(&self) -> u64 {
-        self.inner.shared.counters.last_term.load(Ordering::Relaxed)
-    }
-
     /// Returns the current election timeout. It grows beyond one second while disks or networks are
     /// slow. Other code that waits for the group can scale its own timeouts with it.
     pub fn election_timeout(&self) -> Duration {
@@ -535,7 +492,12 @@ impl Store {
 }
 
 fn launch_settings(config: &StoreConfig) -> Result<StoreStartSettings, StoreError> {
-    StoreStartSettings::new(&config.encryption_key, config.max_txn_bytes, config.request_timeout)
+    StoreStartSettings::new(
+        &config.encryption_key,
+        &config.decryption_keys,
+        config.max_txn_bytes,
+        config.request_timeout,
+    )
 }
 
 impl std::fmt::Debug for Store {

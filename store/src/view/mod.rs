@@ -162,11 +162,6 @@ pub(crate) struct SharedStoreState {
     pub(crate) counters: Counters,
 }
 
-// The public type `Watch` contains `SharedStoreState`, and must remain unwind safe for
-// compatibility. The locks of `parking_lot` do not implement this trait, so it is implemented by
-// hand.
-impl std::panic::RefUnwindSafe for SharedStoreState {}
-
 /// Drops the snapshots for paginated lists as they expire, and returns when none is left. This
 /// frees memory, because an old snapshot keeps entries that have since been deleted.
 pub(crate) async fn drop_list_snapshots_as_they_expire(shared: Weak<SharedStoreState>) {

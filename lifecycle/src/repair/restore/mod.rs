@@ -168,7 +168,7 @@ impl Restore {
         let mut findings = Findings::default();
         let config = StoreConfig::new(store_dir(data_dir), keys.current);
         let Contents { keys: count, revision } =
-            self.write_store(&config, Revision(highest_used_revision), &mut |saved| {
+            self.write_store(config, Revision(highest_used_revision), &mut |saved| {
                 access_plan = Plan::new(saved, &replaced.later);
                 let Some(replacement) = &self.replacement else { return access_plan.writes() };
                 let own_node = own_node.as_deref();
@@ -224,17 +224,18 @@ impl Restore {
     /// the highest revision that clients may have seen.
     fn write_store(
         &self,
-        config: &StoreConfig,
+        config: StoreConfig,
         used: Revision,
         plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
     ) -> anyhow::Result<Contents> {
         let objects = self.source.backup.objects();
         let contents = match &self.source.keys {
             Some(old_keys) => {
-                let encryption_keys = old_keys.all_encryption_keys();
-                skiff_store::restore_with_writes(config, &encryption_keys, objects, used, plan)?
+                let decryption_keys = old_keys.all_encryption_keys();
+                let config = StoreConfig { decryption_keys, ..config };
+                skiff_store::restore(&config, objects, used, plan)?
             }
-            None => skiff_store::restore_plain_entries(config, objects, used, plan)?,
+            None => skiff_store::restore_plain_entries(&config, objects, used, plan)?,
         };
         Ok(contents)
     }
