@@ -36,6 +36,7 @@ use std::thread::JoinHandle;
 use imbl::ordmap::DiffItem;
 use tokio::sync::mpsc::WeakSender;
 
+use crate::disk_error::DiskError;
 use crate::encryption::Cipher;
 use crate::log::LogPosition;
 use crate::messages::request::Request;
@@ -369,7 +370,7 @@ impl Checkpointer for DiskCheckpointer {
         // snapshot.
         self.wait_for_running_checkpoint()?;
         snapshot_file::write_received_snapshot(&self.snapshot_dir, meta, entries, &self.cipher)
-            .map_err(|error| StoreError::Disk(error.to_string()))?;
+            .map_err(|error| StoreError::Disk(DiskError::caused_by(&error)))?;
         self.received_position = Some(meta.applied.position);
         self.log_bytes_since_checkpoint = 0;
         Ok(())
@@ -378,7 +379,7 @@ impl Checkpointer for DiskCheckpointer {
     fn adopt_received_snapshot(&mut self) -> Result<(), StoreError> {
         let Some(position) = self.received_position.take() else { return Ok(()) };
         snapshot_file::make_received_snapshot_current(&self.snapshot_dir, position)
-            .map_err(|error| StoreError::Disk(error.to_string()))
+            .map_err(|error| StoreError::Disk(DiskError::caused_by(&error)))
     }
 
     fn request_rewrite(&mut self) {
@@ -389,7 +390,8 @@ impl Checkpointer for DiskCheckpointer {
         match self.rewrite_progress {
             DataFileRewriteProgress::Due | DataFileRewriteProgress::Running => None,
             DataFileRewriteProgress::NoRoom => {
-                Some(Err(StoreError::Disk("there is no room for a snapshot on the disk".into())))
+                let description = "there is no room for a snapshot on the disk".into();
+                Some(Err(StoreError::Disk(DiskError { description, is_full: true })))
             }
             DataFileRewriteProgress::Done => Some(Ok(())),
         }
@@ -408,7 +410,7 @@ impl Checkpointer for DiskCheckpointer {
 }
 
 fn thread_panicked_error() -> StoreError {
-    StoreError::Disk("the checkpointer's thread panicked".into())
+    StoreError::Disk(DiskError::new("the checkpointer's thread panicked"))
 }
 
 impl CheckpointWorker {
@@ -448,7 +450,7 @@ impl CheckpointWorker {
                     // endlessly on a full disk.
                     return Ok(JobOutcome { covered: None, saved_bytes: 0 });
                 }
-                Err(error) => return Err(StoreError::Disk(error.to_string())),
+                Err(error) => return Err(StoreError::Disk(DiskError::caused_by(&error))),
             },
             CheckpointJob::Save | CheckpointJob::Stop => None,
         };
@@ -487,7 +489,7 @@ impl CheckpointWorker {
     /// take.
     fn publish_disk_usage(&self) -> Result<(), StoreError> {
         let snapshot_bytes = snapshot_file::total_bytes(&self.snapshots)
-            .map_err(|error| StoreError::Disk(error.to_string()))?;
+            .map_err(|error| StoreError::Disk(DiskError::caused_by(&error)))?;
         let bytes = self.state.size_bytes() + snapshot_bytes;
         self.shared.counters.state_bytes.store(bytes, Ordering::Relaxed);
         Ok(())
@@ -497,7 +499,7 @@ impl CheckpointWorker {
     fn delete_database(&mut self) -> Result<(), StoreError> {
         self.saved = Entries::new();
         self.saved_revision = Revision(0);
-        self.state.delete_all().map_err(|error| StoreError::Disk(error.to_string()))
+        self.state.delete_all().map_err(|error| StoreError::Disk(DiskError::caused_by(&error)))
     }
 
     /// Writes the changes since the last save to the store's `sled` database. Returns the total

@@ -14,7 +14,7 @@
 //!
 //! | Module | Task |
 //! |---|---|
-//! | `types` | defines keys, revisions, transactions and errors |
+//! | `types`, `disk_error` | define keys, revisions, transactions and errors |
 //! | `store` | is the callers' handle, and validates a transaction on the caller's task |
 //! | `wire`, `encryption` | encode the transaction, and encrypt the values that need it |
 //! | `messages` | defines the requests to the driver, and the messages between members |
@@ -32,6 +32,7 @@
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
+mod disk_error;
 mod types;
 
 mod store;
@@ -73,6 +74,7 @@ pub use disk::backup::{Backup, BackupError, Contents, inspect, plain_entries, re
 pub use disk::keyless::{encrypted_entry_names, restore_plain_entries};
 pub use disk::recovery::{RECOVERY_ENTRY_KEY, recovery_data, recovery_key_id};
 pub use disk::{REVISION_GAP, StoreConfig, awaits_group, renumber};
+pub use disk_error::DiskError;
 pub use encryption::key_id;
 pub use etcd::{EtcdConfig, EtcdTls};
 pub use members::{Change, Contact, MAX_VOTERS};

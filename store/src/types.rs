@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::disk_error::DiskError;
+
 /// The store's counter of writes, which Kubernetes calls `resourceVersion`. Every committed
 /// transaction that changes something gets the next revision, so revisions have no gaps and never
 /// repeat.
@@ -273,10 +275,17 @@ pub enum StoreError {
     /// twice.
     #[error("the transaction is not valid: {0}")]
     Invalid(String),
+    /// etcd refused the request. The text is etcd's own message, which may be shown to clients.
+    #[error("the transaction is not valid: {0}")]
+    EtcdRefused(String),
+    /// etcd refused a write, because its database has reached its quota. The text is etcd's own
+    /// message.
+    #[error("the transaction is not valid: {0}")]
+    EtcdFull(String),
     /// The disk failed. The process must stop; it can restart once the disk
     /// works.
     #[error("the store's disk failed: {0}")]
-    Disk(String),
+    Disk(DiskError),
     /// The disk does not contain what was written to it. The process must stop, and must get its
     /// data from the other members or from a backup.
     #[error("{0}; acknowledged writes may be lost, so this member refuses to use its data")]
@@ -299,7 +308,13 @@ impl StoreError {
             Self::Conflict { .. } | Self::Compacted { .. } | Self::Invalid(_) => false,
             Self::Deposed { .. } | Self::Membership(_) | Self::Removed => false,
             Self::Disk(_) | Self::Damaged(_) | Self::Closed => false,
+            Self::EtcdRefused(_) | Self::EtcdFull(_) => false,
         }
+    }
+
+    /// Whether the store's disk has no space left.
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Disk(error) if error.is_full)
     }
 }
 

@@ -251,13 +251,13 @@ async fn refusals_of_etcd_are_reported() {
     let config = EtcdConfig { max_txn_bytes: 4 << 20, ..etcd.config() };
     let store = Store::etcd(config).await.unwrap();
     let error = store.commit(put_txn("a", &"x".repeat(1_800_000))).await.unwrap_err();
-    assert!(matches!(error, StoreError::Invalid(_)), "{error}");
+    assert!(matches!(error, StoreError::EtcdRefused(_)), "{error}");
     let many = (0..200).fold(Txn::default(), |txn, n| {
         let [write] = put_txn(&format!("k{n}"), "").writes.try_into().unwrap();
         txn.write(write)
     });
     let error = store.commit(many).await.unwrap_err();
-    assert!(matches!(error, StoreError::Invalid(_)), "{error}");
+    assert!(matches!(error, StoreError::EtcdRefused(_)), "{error}");
     let unreachable = EtcdConfig::new(vec!["127.0.0.1:1".into()], [1; 32]);
     let error = Store::etcd(unreachable).await.unwrap_err();
     assert!(

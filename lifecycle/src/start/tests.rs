@@ -1,5 +1,7 @@
 use std::fs;
 
+use skiff_store::DiskError;
+
 use super::*;
 
 async fn start_and_stop(dir: &Path, adjust: fn(&mut Settings)) -> Result<(), String> {
@@ -73,9 +75,10 @@ async fn flags_that_do_not_fit_are_named() {
 
 #[test]
 fn only_a_full_disk_gets_the_advice_to_make_room() {
-    for (why, is_full) in [("nospace", true), ("No space left on device", true), ("I/O", false)] {
+    for is_full in [true, false] {
+        let disk_error = DiskError { description: "cannot write the log".into(), is_full };
         let error =
-            add_repair_advice(StoreError::Disk(why.into()).into(), Path::new("/nonexistent"));
+            add_repair_advice(StoreError::Disk(disk_error).into(), Path::new("/nonexistent"));
         assert_eq!(error.to_string().contains("Make room"), is_full, "{error}");
     }
 }

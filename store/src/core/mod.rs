@@ -68,6 +68,7 @@ use std::time::Duration;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use crate::checkpointer::Checkpointer;
+use crate::disk_error::DiskError;
 use crate::encryption::Cipher;
 use crate::log::{LogError, LogPosition, LogStore};
 use crate::members::{Contact, Members};
@@ -711,6 +712,6 @@ fn is_from_leader(kind: MessageType) -> bool {
 fn fatal_log_error(error: LogError) -> StoreError {
     match error {
         LogError::Damaged(_) => StoreError::Damaged(error.to_string()),
-        LogError::Io { .. } => StoreError::Disk(error.to_string()),
+        LogError::Io { .. } => StoreError::Disk(DiskError::caused_by(&error)),
     }
 }

@@ -13,6 +13,7 @@ use super::snapshots::{self, OutgoingSnapshots, ReceivedSnapshot};
 use super::timing::{AdaptiveElectionTimeout, ticks_of};
 use super::{RaftMemberCore, RaftMemberEffects, fatal_log_error};
 use crate::checkpointer::Checkpointer;
+use crate::disk_error::DiskError;
 use crate::log::{LogError, LogPosition, LogStore};
 use crate::members::Members;
 use crate::messages::peer::PeerMessage;
@@ -129,8 +130,11 @@ impl<L: LogStore, E: RaftMemberEffects> RaftIoCallbacks<L> for RaftOutputHandler
                 return Err(LogError::Damaged(reason.into()));
             }
         };
-        let to_log_error =
-            |error: StoreError| LogError::Io { doing: "replaced", reason: error.to_string() };
+        let to_log_error = |error: StoreError| {
+            let reason =
+                DiskError { description: error.to_string(), is_full: error.is_disk_full() };
+            LogError::Io { doing: "replaced", reason }
+        };
 
         // Save the snapshot, reset the log, and then make the snapshot the current state. If the
         // process crashes between these steps, the next start completes them.

@@ -37,6 +37,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::checkpointer::{CheckpointWorker, Checkpointer, DiskCheckpointer};
+use crate::disk_error::DiskError;
 use crate::driver::{LoadedStoreParts, StartCheckpointer};
 use crate::encryption::Cipher;
 use crate::log::engine::{EngineLog, write_durably};
@@ -236,7 +237,7 @@ fn adopt_received_snapshot(
     // Delete the `sled` database with the old data. It may belong to another Raft group, even if it
     // has the same log position as the snapshot.
     let mut tree = SledStateDatabase::new(&dir.join("state"), cipher.clone());
-    tree.delete_all().map_err(|error| StoreError::Disk(error.to_string()))?;
+    tree.delete_all().map_err(|error| StoreError::Disk(DiskError::caused_by(&error)))?;
     if log.last_truncated_entry().index < position.index {
         let mut hard_state = log.hard_state();
         hard_state.term = hard_state.term.max(position.term);
@@ -282,16 +283,15 @@ fn ensure_format_file(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => {
             if dir.join("log").exists() {
-                return Err(StoreError::Disk(format!(
-                    "{} has a log but no FORMAT file",
-                    dir.display()
-                )));
+                let reason = format!("{} has a log but no FORMAT file", dir.display());
+                return Err(StoreError::Disk(DiskError::new(reason)));
             }
             return write_format_version_file(dir, cipher)
                 .map_err(|error| disk_error(&path, &error));
         }
         Err(error) => return Err(disk_error(&path, &error)),
     };
+    let damaged = || StoreError::Disk(DiskError::new(format!("{} is damaged", path.display())));
     let fields: Vec<_> = text.split_whitespace().collect();
     match fields[..] {
         ["skiff-store", version, key_id] => match version.parse::<u32>() {
@@ -305,9 +305,9 @@ fn ensure_format_file(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
                  version of Skiff that wrote the data",
                 dir.display()
             ))),
-            Err(_) => Err(StoreError::Disk(format!("{} is damaged", path.display()))),
+            Err(_) => Err(damaged()),
         },
-        _ => Err(StoreError::Disk(format!("{} is damaged", path.display()))),
+        _ => Err(damaged()),
     }
 }
 
@@ -337,14 +337,15 @@ fn load_state_from_database(
             log.last_truncated_entry().index
         ),
         Ok(None) => return Ok(None),
-        Err(StateError::Damaged(reason) | StateError::Io { reason, .. }) => reason,
+        Err(StateError::Damaged(reason)) => reason,
+        Err(StateError::Io { reason, .. }) => reason.description,
     };
     tracing::warn!(
         %reason,
         "the state tree cannot be used; rebuilding this copy of the store's data from the \
          snapshot and the log"
     );
-    tree.delete_all().map_err(|error| StoreError::Disk(error.to_string()))?;
+    tree.delete_all().map_err(|error| StoreError::Disk(DiskError::caused_by(&error)))?;
     Ok(None)
 }
 
@@ -405,18 +406,8 @@ fn first_revision_after_recovery(known: Revision, now: SystemTime) -> Revision {
     }
 }
 
-impl StoreError {
-    /// Whether the store's disk has no space left.
-    pub fn is_disk_full(&self) -> bool {
-        // Only the error's text shows the cause. `sled` includes the operating system's message,
-        // and `raft-engine` uses the word "nospace".
-        let text = self.to_string();
-        text.contains("No space left on device") || text.contains("nospace")
-    }
-}
-
-fn disk_error(path: &Path, error: &dyn std::fmt::Display) -> StoreError {
-    StoreError::Disk(format!("{}: {error}", path.display()))
+fn disk_error(path: &Path, error: &(dyn std::error::Error + 'static)) -> StoreError {
+    StoreError::Disk(DiskError::caused_by(error).context(path.display()))
 }
 
 fn log_to_store_error(dir: &Path, error: &LogError) -> StoreError {

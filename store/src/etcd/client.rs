@@ -63,26 +63,36 @@ pub(super) fn revision_from_response_header(
         .ok_or_else(|| CallError::Failed("the response has no header".into()))
 }
 
-// These methods inspect the error's text, because etcd's refusals differ only in their text.
-// `StoreError` is a released public type, so it cannot get new variants for them.
-impl StoreError {
-    /// Returns whether etcd refused the request. If so, the error contains etcd's own message,
-    /// which may be shown to clients.
-    pub fn is_refused_by_etcd(&self) -> bool {
-        matches!(self, Self::Invalid(why) if why.starts_with("etcdserver: "))
-    }
-
-    /// Whether etcd refused a write because its database has reached its quota.
-    pub fn is_etcd_full(&self) -> bool {
-        matches!(self, Self::Invalid(why) if why.ends_with("database space exceeded"))
-    }
-}
-
 impl From<CallError> for StoreError {
     fn from(error: CallError) -> Self {
         match error {
+            // etcd has no status codes of its own, so only its message tells its refusals apart.
+            CallError::Refused(why) if why.ends_with("database space exceeded") => {
+                Self::EtcdFull(why)
+            }
+            CallError::Refused(why) if why.starts_with("etcdserver: ") => Self::EtcdRefused(why),
             CallError::Refused(why) => Self::Invalid(why),
             CallError::Failed(_) => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_are_told_apart() {
+        let full = "etcdserver: mvcc: database space exceeded";
+        let too_large = "etcdserver: request is too large";
+        let from_grpc = "grpc: received message larger than max";
+        let cases = [
+            (full, StoreError::EtcdFull(full.into())),
+            (too_large, StoreError::EtcdRefused(too_large.into())),
+            (from_grpc, StoreError::Invalid(from_grpc.into())),
+        ];
+        for (message, expected) in cases {
+            assert_eq!(StoreError::from(CallError::Refused(message.into())), expected);
         }
     }
 }

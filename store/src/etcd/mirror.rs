@@ -22,6 +22,7 @@ use super::grpc::CallError;
 use super::lead::{ElectionState, Leader};
 use super::proto::{self, CompactRequest, EmptyResponse, RangeRequest, WatchCreate, WatchRequest};
 use super::writer::entry_from_etcd;
+use crate::disk_error::DiskError;
 use crate::encryption::Cipher;
 use crate::log::LogPosition;
 use crate::state_machine::{Entries, StateMachine};
@@ -185,11 +186,12 @@ impl InMemoryEtcdMirror {
         if newest < self.machine.revision() {
             // etcd's revision has decreased, so etcd was restored from a backup. It would now reuse
             // revisions that clients have already seen, but with different content.
-            return Err(WatchStopReason::Fatal(StoreError::Disk(format!(
+            let error = DiskError::new(format!(
                 "etcd went back to revision {newest} from revision {}; it may have been \
                  restored from a backup",
                 self.machine.revision()
-            ))));
+            ));
+            return Err(WatchStopReason::Fatal(StoreError::Disk(error)));
         }
         let create = WatchCreate {
             // In etcd, the range from `\0` to `\0` means all keys.
@@ -319,9 +321,9 @@ impl InMemoryEtcdMirror {
 }
 
 fn etcd_emptied_error() -> StoreError {
-    StoreError::Disk(
-        "etcd was emptied, so the cluster's objects are missing; restore etcd's data".into(),
-    )
+    StoreError::Disk(DiskError::new(
+        "etcd was emptied, so the cluster's objects are missing; restore etcd's data",
+    ))
 }
 
 /// Loads all of the store's entries and the current leader from etcd, all at the same revision.

@@ -11,6 +11,7 @@ use super::proto::{
     self, CREATED, DeleteRequest, EQUAL, GREATER, KeyValue, MODIFIED, Operand, Operation,
     PutRequest, RangeRequest, Response, TxnRequest, TxnResponse,
 };
+use crate::disk_error::DiskError;
 use crate::encryption::{Cipher, EncryptionError};
 use crate::state_machine;
 use crate::types::{Committed, Compare, Entry, Key, Revision, StoreError, Txn, Write};
@@ -270,7 +271,7 @@ pub(super) fn entry_from_etcd(
     cipher: &Cipher,
 ) -> Result<Entry, StoreError> {
     let draft = wire::decode_etcd_value(&key, &kv.value, cipher).map_err(|error| {
-        StoreError::Disk(format!("cannot decode etcd's value of {key}: {error}"))
+        StoreError::Disk(DiskError::new(format!("cannot decode etcd's value of {key}: {error}")))
     })?;
     let modified = Revision(kv.mod_revision as u64);
     Ok(Entry {

@@ -33,6 +33,7 @@ use raft_engine::{Command, Config, Engine, LogBatch, MessageExt, ReadableSize, R
 use super::files::{self, LogFiles};
 use super::tail::{self, LogDamage};
 use super::{FIRST_POSITION, LogError, LogPosition, LogStore, entry_bytes, truncate_to_bytes};
+use crate::disk_error::DiskError;
 use crate::members::Members;
 use crate::wire::{self, Kind, WireError, put_u64};
 
@@ -484,8 +485,8 @@ fn open_failure_to_log_error(error: raft_engine::Error) -> LogError {
     }
 }
 
-fn log_io_error(doing: &'static str, error: &dyn std::fmt::Display) -> LogError {
-    LogError::Io { doing, reason: error.to_string() }
+fn log_io_error(doing: &'static str, error: &(dyn std::error::Error + 'static)) -> LogError {
+    LogError::Io { doing, reason: DiskError::caused_by(error) }
 }
 
 fn log_damaged_error(what: &str, error: &dyn std::fmt::Display) -> LogError {

@@ -26,6 +26,7 @@ mod tail;
 
 use raft::eraftpb::{Entry, HardState};
 
+use crate::disk_error::DiskError;
 use crate::members::Members;
 
 /// Identifies a log entry by its index, and by the term of the leader that created the entry.
@@ -43,7 +44,11 @@ pub(crate) const FIRST_POSITION: LogPosition = LogPosition { index: 1, term: 1 }
 pub(crate) enum LogError {
     /// The disk failed.
     #[error("the log cannot be {doing}: {reason}")]
-    Io { doing: &'static str, reason: String },
+    Io {
+        doing: &'static str,
+        #[source]
+        reason: DiskError,
+    },
     /// The log's files do not contain the data that was written to them.
     #[error("the log is damaged: {0}")]
     Damaged(String),

@@ -23,6 +23,7 @@ use super::plan::SimulationPlan;
 use super::planted::{PlantedBug, is_bug_injected};
 use crate::checkpointer::Checkpointer;
 use crate::disk::force::replay_into_new_group;
+use crate::disk_error::DiskError;
 use crate::encryption::Cipher;
 use crate::log::memory::MemoryLog;
 use crate::log::{FIRST_POSITION, LogError, LogPosition, LogStore};
@@ -138,11 +139,11 @@ impl DiskContent {
 }
 
 fn simulated_crash_error() -> LogError {
-    LogError::Io { doing: "used", reason: "the simulated process dies here".into() }
+    LogError::Io { doing: "used", reason: DiskError::new("the simulated process dies here") }
 }
 
 fn to_store_error(error: LogError) -> StoreError {
-    StoreError::Disk(error.to_string())
+    StoreError::Disk(DiskError::caused_by(&error))
 }
 
 impl Disk {

@@ -17,6 +17,7 @@ pub(crate) mod tree;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use crate::disk_error::DiskError;
 use crate::log::LogPosition;
 use crate::members::Members;
 use crate::state_machine::{Entries, StateMachine};
@@ -32,7 +33,11 @@ pub(crate) enum StateError {
     Damaged(String),
     /// A disk operation failed.
     #[error("the state tree cannot be {doing}: {reason}")]
-    Io { doing: &'static str, reason: String },
+    Io {
+        doing: &'static str,
+        #[source]
+        reason: DiskError,
+    },
 }
 
 /// A summary of a saved copy of the store's data: its log position, revision, number of entries and

@@ -42,6 +42,7 @@ use sled::Db;
 use super::{
     StateError, StateStore, StateUpdate, UnverifiedStoreData, checksums, decode_meta, encode_meta,
 };
+use crate::disk_error::DiskError;
 use crate::encryption::Cipher;
 use crate::log::engine::write_durably;
 use crate::types::{Event, Revision};
@@ -98,10 +99,10 @@ impl SledStateDatabase {
 
     fn open(&self) -> Result<Db, StateError> {
         if self.is_abandoned.get() {
-            return Err(database_io_error(
-                "opened",
-                &"the tree was disabled after an earlier disk error; a restart enables it again",
-            ));
+            let reason = DiskError::new(
+                "the tree was disabled after an earlier disk error; a restart enables it again",
+            );
+            return Err(StateError::Io { doing: "opened", reason });
         }
         sled::Config::new()
             .path(&self.dir)
@@ -158,7 +159,8 @@ impl SledStateDatabase {
                 Err(TryLockError::Error(error)) => return Err(database_io_error("closed", &error)),
             }
         }
-        Err(database_io_error("closed", &"its database file is still locked"))
+        let reason = DiskError::new("its database file is still locked");
+        Err(StateError::Io { doing: "closed", reason })
     }
 
     fn read_state(&self, db: &Db) -> Result<UnverifiedStoreData, StateError> {
@@ -407,8 +409,8 @@ fn remove_file_if_exists(path: &Path) -> Result<(), StateError> {
     }
 }
 
-fn database_io_error(doing: &'static str, error: &dyn std::fmt::Display) -> StateError {
-    StateError::Io { doing, reason: error.to_string() }
+fn database_io_error(doing: &'static str, error: &(dyn std::error::Error + 'static)) -> StateError {
+    StateError::Io { doing, reason: DiskError::caused_by(error) }
 }
 
 fn tree_damaged_error(error: &WireError) -> StateError {

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 
 use super::Store;
 use crate::disk;
+use crate::disk_error::DiskError;
 use crate::encryption::EncryptionError;
 use crate::etcd::Writer;
 use crate::messages::request::Request;
@@ -65,7 +66,9 @@ impl Store {
         let write_task =
             tokio::task::spawn_blocking(move || disk::write_format_version_file(&dir, &cipher));
         let written = write_task.await.map_err(|_| StoreError::Closed)?;
-        written.map_err(|error| StoreError::Disk(format!("cannot write the file FORMAT: {error}")))
+        written.map_err(|error| {
+            StoreError::Disk(DiskError::caused_by(&error).context("cannot write the file FORMAT"))
+        })
     }
 }
 

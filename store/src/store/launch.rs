@@ -24,6 +24,7 @@ use crate::checkpointer::{self, MemoryCheckpointer};
 use crate::core::timing::DEFAULT_ELECTION_TIMEOUT;
 use crate::core::{RaftMemberCore, RaftMemberSetup, TICK};
 use crate::disk::{self, StoreConfig};
+use crate::disk_error::DiskError;
 use crate::driver::{DriverExit, LoadedStoreParts, RaftDriver};
 use crate::encryption::Cipher;
 use crate::log::engine::write_durably;
@@ -45,7 +46,7 @@ fn create_empty_log_and_data(
     config: &StoreConfig,
 ) -> Result<LoadedStoreParts<MemoryLog>, StoreError> {
     let mut log = MemoryLog::default();
-    log.initialize(&members).map_err(|error| StoreError::Disk(error.to_string()))?;
+    log.initialize(&members).map_err(|error| StoreError::Disk(DiskError::caused_by(&error)))?;
     Ok(LoadedStoreParts {
         member,
         log,
@@ -182,7 +183,9 @@ pub(super) async fn spawn_store_writer_thread<L: LogStore>(
 
     // Wait until the store is open. The channel closes without a result if the thread panics.
     let Ok(opened) = ready_rx.await else {
-        return Err(StoreError::Disk("the store's thread panicked while it was starting".into()));
+        return Err(StoreError::Disk(DiskError::new(
+            "the store's thread panicked while it was starting",
+        )));
     };
     let shared = opened?;
     Ok(settings.into_store(shared, requests_tx, Some(thread)))
@@ -350,9 +353,9 @@ impl StoreExitReporter {
 impl Drop for StoreExitReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.publish_exit_reason(&Err(StoreError::Disk(
-                "the store's driver panicked, so no thread handles writes".into(),
-            )));
+            self.publish_exit_reason(&Err(StoreError::Disk(DiskError::new(
+                "the store's driver panicked, so no thread handles writes",
+            ))));
         }
     }
 }

@@ -6,6 +6,7 @@ use raft::eraftpb::{Entry, HardState};
 use super::launch::spawn_store_writer_thread;
 use super::*;
 use crate::checkpointer::MemoryCheckpointer;
+use crate::disk_error::DiskError;
 use crate::driver::LoadedStoreParts;
 use crate::log::memory::MemoryLog;
 use crate::log::{FIRST_POSITION, LogError, LogPosition, LogStore};
@@ -46,7 +47,7 @@ impl LogStore for FaultyLog {
     }
 
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), LogError> {
-        let full = || LogError::Io { doing: "written", reason: "no space left".into() };
+        let full = || LogError::Io { doing: "written", reason: DiskError::new("no space left") };
         self.appends_left = self.appends_left.checked_sub(1).ok_or_else(full)?;
         std::thread::sleep(self.delay);
         self.log.append(entries, hard_state)
@@ -120,7 +121,7 @@ async fn a_failing_disk_ends_the_store() {
     }
     let error = store.commit(put_txn("a")).await.unwrap_err();
     assert!(
-        matches!(&error, StoreError::Disk(reason) if reason.contains("no space left")),
+        matches!(&error, StoreError::Disk(reason) if reason.description.contains("no space left")),
         "{error}"
     );
     assert!(matches!(failed.await.unwrap(), StoreError::Disk(_)));
