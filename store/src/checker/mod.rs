@@ -27,6 +27,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{anyhow, bail};
+
 use crate::types::{Compare, Event, Txn, Write};
 
 /// One operation that a client has started, together with its outcome once the outcome is recorded.
@@ -154,7 +156,7 @@ impl History {
 
     /// Records the events that a member has published. Returns an error if different events were
     /// already recorded for the same revision.
-    pub fn publish(&mut self, events: &[Event]) -> Result<(), String> {
+    pub fn publish(&mut self, events: &[Event]) -> anyhow::Result<()> {
         for same_revision in events.chunk_by(|a, b| a.revision == b.revision) {
             self.record(
                 same_revision[0].revision.0,
@@ -166,7 +168,7 @@ impl History {
 
     /// Records all changes that the store made at one revision. Returns an error if different
     /// changes were already recorded for this revision.
-    pub fn record(&mut self, revision: u64, changes: Vec<Change>) -> Result<(), String> {
+    pub fn record(&mut self, revision: u64, changes: Vec<Change>) -> anyhow::Result<()> {
         // Only committed changes are published, so every operation that begins later must see this
         // revision.
         self.newest_known_revision = self.newest_known_revision.max(revision);
@@ -176,7 +178,7 @@ impl History {
                 Ok(())
             }
             Some(recorded) if *recorded == changes => Ok(()),
-            Some(recorded) => Err(format!(
+            Some(recorded) => Err(anyhow!(
                 "revision {revision} was published with two different sets of changes: \
                  {changes:?} and {recorded:?}"
             )),
@@ -205,7 +207,7 @@ impl History {
         after: u64,
         to: u64,
         received: &[(u64, Change)],
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let changes_in_range = self.changes.range(after + 1..to.max(after) + 1);
         let expected: Vec<(u64, &Change)> = changes_in_range
             .flat_map(|(revision, changes)| changes.iter().map(|change| (*revision, change)))
@@ -215,7 +217,7 @@ impl History {
         if reported.eq(expected.iter().copied()) {
             return Ok(());
         }
-        Err(format!(
+        Err(anyhow!(
             "a watch of {prefix:?} reported {received:?} after revision {after} and up to \
              revision {to}, but the real changes were {expected:?}"
         ))
@@ -223,14 +225,14 @@ impl History {
 
     /// Checks that the whole history is linearizable. Call this at the end of the run. The error
     /// describes the first violation that is found.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> anyhow::Result<()> {
         if !self.has_only_some_keys {
             for (revision, expected) in self.changes.keys().zip(1..) {
                 if *revision != expected {
-                    return Err(format!(
+                    bail!(
                         "revision {expected} is missing from the published changes, which are \
                          the changes that the store's members have shown to watches"
-                    ));
+                    );
                 }
             }
         }
@@ -239,7 +241,7 @@ impl History {
         let mut terms_by_revision: BTreeMap<u64, u64> = BTreeMap::new();
         for (number, call) in self.calls.iter().enumerate() {
             let violation = |why: String| {
-                Err(format!("call {number} {:?} {:?}: {why}", call.operation, call.outcome))
+                Err(anyhow!("call {number} {:?} {:?}: {why}", call.operation, call.outcome))
             };
             match (&call.operation, &call.outcome) {
                 (Operation::Write(txn), Some(Outcome::Written { revision, changed })) => {
@@ -346,19 +348,19 @@ impl History {
         }
         let mut terms = terms_by_revision.values();
         if !terms.clone().is_sorted() {
-            return Err(format!(
+            bail!(
                 "a deposed leader has written, because the terms of successive writes decrease: \
                  {:?}; a leader must not write after it has been replaced",
                 terms.by_ref().collect::<Vec<_>>()
-            ));
+            );
         }
         acknowledged_deletes.sort_unstable();
         if let Some(duplicate) = acknowledged_deletes.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(format!(
+            bail!(
                 "two calls both reported that they made the deletion at revision {}, but only \
                  one client request can have deleted keys at one revision",
                 duplicate[0]
-            ));
+            );
         }
         self.check_each_write_was_requested(&acknowledged_deletes)
     }
@@ -410,7 +412,7 @@ impl History {
     /// Checks that a client's operation caused each change of a key. Also checks that each
     /// operation took effect at most once. Each written value is the number of the operation that
     /// wrote it.
-    fn check_each_write_was_requested(&self, acknowledged_deletes: &[u64]) -> Result<(), String> {
+    fn check_each_write_was_requested(&self, acknowledged_deletes: &[u64]) -> anyhow::Result<()> {
         let acknowledged: BTreeSet<u64> = acknowledged_deletes.iter().copied().collect();
         let mut revision_by_value: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         let mut unacknowledged_deletes: BTreeMap<&str, usize> = BTreeMap::new();
@@ -422,11 +424,11 @@ impl History {
                         if let Some(before) = revision_by_value.insert(value.clone(), *revision)
                             && before != *revision
                         {
-                            return Err(format!(
+                            bail!(
                                 "the client's call {call} took effect twice, at revisions \
                                  {before} and {revision}; a write request must be applied at \
                                  most once"
-                            ));
+                            );
                         }
                     }
                     None if acknowledged.contains(revision) => {}
@@ -447,11 +449,11 @@ impl History {
             };
             let requests = self.calls.iter().filter(may_have_deleted_key).count();
             if count > requests {
-                return Err(format!(
+                bail!(
                     "some deletions were never requested: {key} was deleted {count} times \
                      without an acknowledgement, but only {requests} unanswered calls tried to \
                      delete it"
-                ));
+                );
             }
         }
         Ok(())
@@ -463,13 +465,13 @@ impl History {
         &self,
         value: &[u8],
         revision: u64,
-    ) -> Result<usize, String> {
+    ) -> anyhow::Result<usize> {
         let number: usize =
             (std::str::from_utf8(value).ok()).and_then(|text| text.parse().ok()).ok_or_else(
-                || format!("revision {revision} contains the value {value:?}, which no call wrote"),
+                || anyhow!("revision {revision} contains the value {value:?}, which no call wrote"),
             )?;
         let call = self.calls.get(number).ok_or_else(|| {
-            format!("a stored value refers to call {number}, but there is no such call")
+            anyhow!("a stored value refers to call {number}, but there is no such call")
         })?;
         let is_possible = match &call.outcome {
             Some(Outcome::Written { revision: written, changed }) => {
@@ -487,7 +489,7 @@ impl History {
         if is_possible {
             Ok(number)
         } else {
-            Err(format!(
+            Err(anyhow!(
                 "a stored write contradicts the client's record: call {number} had the outcome \
                  {:?}, so it cannot have written revision {revision}, but that revision \
                  contains its value",

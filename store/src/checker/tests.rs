@@ -33,7 +33,7 @@ fn read_outcome(revision: u64, entries: &[(&str, u64, &str)]) -> Outcome {
 
 /// Builds a history in which one key is written twice, lets `continue_history` add more operations,
 /// and returns the checker's verdict.
-fn check_after_two_writes(continue_history: impl FnOnce(&mut History)) -> Result<(), String> {
+fn check_after_two_writes(continue_history: impl FnOnce(&mut History)) -> anyhow::Result<()> {
     let mut history = History::default();
     for (revision, call) in [(1, 0), (2, 1)] {
         assert_eq!(history.begin(Operation::Write(put_txn("a", call))), call);

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use anyhow::bail;
 use bytes::Bytes;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -133,7 +134,7 @@ impl SimulatedWatchClient {
         fallback_member: u64,
         shared_state_of: impl Fn(u64) -> Option<Arc<SharedStoreState>>,
         history: &History,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let is_same_process = |(id, opened, _): &(u64, Arc<SharedStoreState>, Watch)| {
             shared_state_of(*id).is_some_and(|current| Arc::ptr_eq(opened, &current))
         };
@@ -150,7 +151,7 @@ impl SimulatedWatchClient {
                 // The member has not yet reached the watcher's revision. The watcher tries again
                 // later, possibly at another member.
                 Err(StoreError::Future { .. }) => {}
-                Err(error) => return Err(format!("cannot open a watch: {error}")),
+                Err(error) => bail!("cannot open a watch: {error}"),
             }
         }
         let Some((_, shared, watch)) = &mut self.open_watch else { return Ok(()) };
@@ -162,7 +163,7 @@ impl SimulatedWatchClient {
                 self.relist(&shared);
                 return Ok(());
             }
-            Err(error) => return Err(format!("a watch failed unexpectedly: {error}")),
+            Err(error) => bail!("a watch failed unexpectedly: {error}"),
         };
         let reached = watch.revision().0;
         let received: Vec<_> =

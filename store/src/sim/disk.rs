@@ -14,6 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::bail;
 use parking_lot::{Mutex, MutexGuard};
 use raft::eraftpb::{Entry, HardState};
 use rand::rngs::StdRng;
@@ -224,10 +225,9 @@ impl Disk {
         member: u64,
         cipher: &Cipher,
         random: u32,
-    ) -> Result<u64, String> {
+    ) -> anyhow::Result<u64> {
         let OpenedDisk { log, mut machine, applied, .. } = self.open(0)?;
-        let applied = replay_into_new_group(member, &log, cipher, &mut machine, &applied, random)
-            .map_err(|error| error.to_string())?;
+        let applied = replay_into_new_group(member, &log, cipher, &mut machine, &applied, random)?;
         let index = applied.position.index;
         let entries = machine.entries().clone();
         let revision = machine.revision();
@@ -271,7 +271,7 @@ impl Disk {
 
     /// Loads the content of the simulated disk, as `disk::open` does for a real disk. The error
     /// explains why a member cannot start from this content.
-    pub(super) fn open(&self, history_bytes: usize) -> Result<OpenedDisk, String> {
+    pub(super) fn open(&self, history_bytes: usize) -> anyhow::Result<OpenedDisk> {
         let mut content = self.lock_content();
         if let Some(received) = content.received.take() {
             let position = received.applied.position;
@@ -307,19 +307,19 @@ impl Disk {
                 },
             },
             None => {
-                return Err(format!(
+                bail!(
                     "the simulated disk has lost data: the log is truncated up to entry {}, but \
                      no saved state covers that entry",
                     truncated.index
-                ));
+                );
             }
         };
         if saved.applied.position.index > content.log.last_index() {
-            return Err(format!(
+            bail!(
                 "the log ends at entry {}, but the saved state has already applied entry {}",
                 content.log.last_index(),
                 saved.applied.position.index
-            ));
+            );
         }
         let machine = StateMachine::restore(saved.entries, saved.revision);
         let shared = Arc::new(SharedStoreState::new(ReadableStoreState {

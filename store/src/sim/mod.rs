@@ -37,6 +37,7 @@ mod world;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use anyhow::anyhow;
 use plan::SimulationPlan;
 use planted::{PlantedBug, set_injected_bug};
 use skiff_test_needs::search_size;
@@ -51,7 +52,7 @@ const DEFAULT_SEED_COUNT: u64 = 50;
 fn run_simulation_with_seed(
     seed: u64,
     planted: Option<PlantedBug>,
-) -> Result<SimulationStatistics, String> {
+) -> anyhow::Result<SimulationStatistics> {
     set_injected_bug(planted);
     // A panic means that an assertion inside a member has failed. Report the panic as a failure of
     // this seed.
@@ -61,7 +62,7 @@ fn run_simulation_with_seed(
     result.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        Err(format!("a simulated member panicked: {}", text.unwrap_or("without a message")))
+        Err(anyhow!("a simulated member panicked: {}", text.unwrap_or("without a message")))
     })
 }
 
@@ -87,7 +88,7 @@ fn find_first_failing_seed(
                             Ok(summary) => on_success(&summary),
                             Err(why) => {
                                 next_seed.store(seeds.end, Ordering::Relaxed);
-                                return Some((seed, why));
+                                return Some((seed, why.to_string()));
                             }
                         }
                     }
@@ -151,11 +152,8 @@ fn planted_bugs_are_found() {
 
 #[test]
 fn runs_are_deterministic() {
+    let run = |seed| run_simulation_with_seed(seed, None).map_err(|error| error.to_string());
     for seed in 0..20 {
-        assert_eq!(
-            run_simulation_with_seed(seed, None),
-            run_simulation_with_seed(seed, None),
-            "seed {seed}"
-        );
+        assert_eq!(run(seed), run(seed), "seed {seed}");
     }
 }

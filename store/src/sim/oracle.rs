@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{anyhow, bail};
 use raft::eraftpb::{Message, MessageType};
 
 use crate::members::Members;
@@ -34,12 +35,12 @@ impl InvariantChecker {
         member: u64,
         index: u64,
         digest: u128,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let known = *self.digests.entry(index).or_insert(digest);
         if known == digest {
             return Ok(());
         }
-        Err(format!(
+        Err(anyhow!(
             "after log entry {index}, the state of member {member} differs from the state of \
              the other members"
         ))
@@ -60,11 +61,11 @@ impl InvariantChecker {
 
     /// A member has stopped with the error `Removed`. Checks that it has really been removed from
     /// the group.
-    pub(super) fn check_was_removed(&self, member: u64) -> Result<(), String> {
+    pub(super) fn check_was_removed(&self, member: u64) -> anyhow::Result<()> {
         if self.removed.contains(&member) {
             return Ok(());
         }
-        Err(format!(
+        Err(anyhow!(
             "member {member} stopped because it considers itself removed, but nobody has \
              removed it"
         ))
@@ -75,7 +76,7 @@ impl InvariantChecker {
         &mut self,
         member: u64,
         leadership: Leadership,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         if !leadership.is_leader {
             return Ok(());
         }
@@ -83,7 +84,7 @@ impl InvariantChecker {
         if known == member {
             return Ok(());
         }
-        Err(format!("members {known} and {member} both lead in term {}", leadership.term))
+        Err(anyhow!("members {known} and {member} both lead in term {}", leadership.term))
     }
 
     /// Checks a message that a member sends. The member's term must not decrease, and the member
@@ -92,18 +93,18 @@ impl InvariantChecker {
         &mut self,
         from: u64,
         message: &PeerMessage,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let PeerMessage::Raft(message) = message else { return Ok(()) };
         if !contains_sender_term(message) {
             return Ok(());
         }
         let newest = self.terms.entry(from).or_default();
         if message.term < *newest {
-            return Err(format!(
+            bail!(
                 "a Raft term must never decrease, but member {from} went back from term \
                  {newest} to {}",
                 message.term
-            ));
+            );
         }
         *newest = message.term;
         let candidate = match message.get_msg_type() {
@@ -115,7 +116,7 @@ impl InvariantChecker {
         if known == candidate {
             return Ok(());
         }
-        Err(format!(
+        Err(anyhow!(
             "member {from} voted for both member {known} and member {candidate} in term {}",
             message.term
         ))

@@ -1,6 +1,8 @@
 //! Passes the requests of simulated clients to the members, and passes the members' answers back to
 //! the clients.
 
+use anyhow::bail;
+
 use super::{SimEvent, SimulatedRaftMember, SimulatedWorld};
 use crate::checker::Outcome;
 use crate::core::{RequestOutcome, Ticket};
@@ -16,7 +18,7 @@ pub(super) enum PendingRequest {
 impl SimulatedWorld {
     /// Sends the next request of a client to a random active member. If no member is active, the
     /// client tries again later.
-    pub(super) fn send_next_request(&mut self, caller: usize) -> Result<(), String> {
+    pub(super) fn send_next_request(&mut self, caller: usize) -> anyhow::Result<()> {
         let mut active_ids = self.active_member_ids();
         if self.are_faults_over {
             // After the faults have stopped, send requests only to members that the leader still
@@ -34,7 +36,7 @@ impl SimulatedWorld {
         self.send_request_to_member(caller, id)
     }
 
-    fn send_request_to_member(&mut self, caller: usize, id: u64) -> Result<(), String> {
+    fn send_request_to_member(&mut self, caller: usize, id: u64) -> anyhow::Result<()> {
         let Some(process) = self.members.get_mut(&id).and_then(|member| member.process.as_mut())
         else {
             return Ok(());
@@ -47,8 +49,7 @@ impl SimulatedWorld {
         self.pending_requests.insert((id, ticket), PendingRequest::Call { caller, call });
         match txn {
             Some(txn) => {
-                let txn = crate::wire::encode_txn(&txn, &self.cipher)
-                    .map_err(|error| error.to_string())?;
+                let txn = crate::wire::encode_txn(&txn, &self.cipher)?;
                 process.core.propose(vec![(ticket, txn)]);
             }
             None if is_bug_injected(PlantedBug::SkipReadIndex) => {
@@ -75,12 +76,12 @@ impl SimulatedWorld {
         id: u64,
         ticket: Ticket,
         answer: Result<RequestOutcome, StoreError>,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let Some(request) = self.pending_requests.remove(&(id, ticket)) else {
-            return Err(format!(
+            bail!(
                 "member {id} answered the request with ticket {ticket} twice, but each request \
                  must get only one answer"
-            ));
+            );
         };
         let (caller, call) = match request {
             PendingRequest::Call { caller, call } => (caller, call),
@@ -120,9 +121,9 @@ impl SimulatedWorld {
             Err(StoreError::Deposed { .. }) => Outcome::Deposed,
             Err(StoreError::Unavailable(_)) => Outcome::Unknown,
             other => {
-                return Err(format!(
+                bail!(
                     "the simulated client's call {call} received an unexpected answer: {other:?}"
-                ));
+                );
             }
         };
         self.finish_client_request(caller, call, outcome);

@@ -11,7 +11,7 @@ use crate::members::{Change, Contact, Members};
 use crate::sim::disk::DiskPart;
 
 impl SimulatedWorld {
-    pub(super) fn inject_fault(&mut self, fault: SimulatedFaultKind) -> Result<(), String> {
+    pub(super) fn inject_fault(&mut self, fault: SimulatedFaultKind) -> anyhow::Result<()> {
         let active_ids = self.active_member_ids();
         let Some(id) = self.pick_random_id(&active_ids) else { return Ok(()) };
         match fault {
@@ -79,7 +79,7 @@ impl SimulatedWorld {
     /// Simulates the loss of all members except `survivor`. An administrator then forces a new
     /// group, with `survivor` as its first member. Some of the lost members return later, and still
     /// belong to the old group.
-    fn simulate_quorum_loss(&mut self, survivor: u64) -> Result<(), String> {
+    fn simulate_quorum_loss(&mut self, survivor: u64) -> anyhow::Result<()> {
         // Only the member `survivor` keeps its data, so any write that it lacks would be lost, and
         // the checks would fail. Therefore postpone the loss of the other members until `survivor`
         // has applied every write.
@@ -158,7 +158,7 @@ impl SimulatedWorld {
     }
 
     /// Asks the member `through` to add a learner, or to remove a random member.
-    fn request_random_membership_change(&mut self, through: u64) -> Result<(), String> {
+    fn request_random_membership_change(&mut self, through: u64) -> anyhow::Result<()> {
         let Some(process) = self.members.get(&through).and_then(|member| member.process.as_ref())
         else {
             return Ok(());

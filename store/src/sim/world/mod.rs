@@ -183,7 +183,7 @@ impl SimulatedWorld {
     /// Runs the simulation: injects faults for a while, lets the Raft group recover, and then
     /// checks the results that the clients have seen. The error describes the first check that
     /// failed.
-    pub(super) fn run(mut self) -> Result<SimulationStatistics, String> {
+    pub(super) fn run(mut self) -> anyhow::Result<SimulationStatistics> {
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             self.start_member(id)?;
         }
@@ -230,7 +230,7 @@ impl SimulatedWorld {
 
     /// Handles all events that are scheduled up to the time `end`, and then advances the clock to
     /// `end`.
-    fn run_until(&mut self, end: u64) -> Result<(), String> {
+    fn run_until(&mut self, end: u64) -> anyhow::Result<()> {
         while let Some(entry) = self.queue.first_entry()
             && entry.key().0 <= end
         {
@@ -253,7 +253,7 @@ impl SimulatedWorld {
         self.schedule_at(time, event);
     }
 
-    fn handle_event(&mut self, event: SimEvent) -> Result<(), String> {
+    fn handle_event(&mut self, event: SimEvent) -> anyhow::Result<()> {
         match event {
             SimEvent::Tick { member: id, incarnation } => {
                 let Some(member) = self.members.get_mut(&id) else { return Ok(()) };
@@ -398,7 +398,7 @@ impl SimulatedWorld {
         address: String,
         greeting: PeerHandshake,
         message: Vec<u8>,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let from = greeting.from;
         let receiver = self.members.iter_mut().find(|(_, member)| member.address == address);
         let Some((&to, member)) = receiver else { return Ok(()) };
@@ -414,7 +414,7 @@ impl SimulatedWorld {
         if process.addresses.accept_peer_handshake(&greeting).is_err() {
             return Ok(());
         }
-        let message = PeerMessage::decode(&message).map_err(|error| error.to_string())?;
+        let message = PeerMessage::decode(&message)?;
         process.core.receive_peer_message(from, message);
         self.run_or_schedule_member_work(to)
     }

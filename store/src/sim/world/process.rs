@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
@@ -142,7 +143,7 @@ impl SimulatedRaftMember {
 impl SimulatedWorld {
     /// Starts a member's process from the content of its disk. Does nothing if the process already
     /// runs, or if the member is permanently stopped.
-    pub(super) fn start_member(&mut self, id: u64) -> Result<(), String> {
+    pub(super) fn start_member(&mut self, id: u64) -> anyhow::Result<()> {
         let seed = self.rng.random();
         self.next_run += 1;
         let Some(member) = self.members.get_mut(&id) else { return Ok(()) };
@@ -159,7 +160,7 @@ impl SimulatedWorld {
         }
         let opened = member.disk.open(self.plan.history_bytes);
         let OpenedDisk { log, machine, applied, shared } =
-            opened.map_err(|why| format!("member {id} cannot load its own disk: {why}"))?;
+            opened.map_err(|why| anyhow!("member {id} cannot load its own disk: {why}"))?;
         let checkpointer = SimulatedSnapshotWriter::new(
             member.disk.clone(),
             shared.clone(),
@@ -181,7 +182,7 @@ impl SimulatedWorld {
             cipher: self.cipher.clone(),
             shared: shared.clone(),
         });
-        let core = core.map_err(|error| format!("member {id} cannot start: {error}"))?;
+        let core = core.map_err(|error| anyhow!("member {id} cannot start: {error}"))?;
         member.incarnation += 1;
         let mut addresses = AddressBook::default();
         addresses.set_member_id(id);
@@ -214,7 +215,7 @@ impl SimulatedWorld {
 
     /// Lets a member do its pending work, either now or after a short delay. The delay imitates a
     /// real member, which handles all waiting requests together.
-    pub(super) fn run_or_schedule_member_work(&mut self, id: u64) -> Result<(), String> {
+    pub(super) fn run_or_schedule_member_work(&mut self, id: u64) -> anyhow::Result<()> {
         if self.plan.max_batch_millis == 0 {
             return self.run_member_work(id);
         }
@@ -232,7 +233,7 @@ impl SimulatedWorld {
     }
 
     /// Lets a member do all its pending work now, and handles the results.
-    pub(super) fn run_member_work(&mut self, id: u64) -> Result<(), String> {
+    pub(super) fn run_member_work(&mut self, id: u64) -> anyhow::Result<()> {
         let now = Duration::from_millis(self.now);
         let Some(process) = self.members.get_mut(&id).and_then(|member| member.process.as_mut())
         else {
@@ -258,7 +259,7 @@ impl SimulatedWorld {
         &mut self,
         id: u64,
         turn_result: Result<(), StoreError>,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         self.check_member_agrees_with_others(id)?;
         let Some(process) = self.members.get_mut(&id).and_then(|member| member.process.as_mut())
         else {
@@ -296,7 +297,7 @@ impl SimulatedWorld {
                 self.schedule_within(3_000, SimEvent::Restart { member: id });
                 Ok(())
             }
-            Err(other) => Err(format!("member {id} stopped with an unexpected error: {other}")),
+            Err(other) => Err(anyhow!("member {id} stopped with an unexpected error: {other}")),
         }
     }
 
@@ -314,7 +315,7 @@ impl SimulatedWorld {
 
     /// Sends the messages and answers that had to wait until the member's slow disk had synced a
     /// write.
-    pub(super) fn send_delayed_output(&mut self, id: u64) -> Result<(), String> {
+    pub(super) fn send_delayed_output(&mut self, id: u64) -> anyhow::Result<()> {
         let process = self.members.get_mut(&id).and_then(|member| member.process.as_mut());
         let delayed = process.and_then(|process| process.delayed_output.take());
         self.send_messages_and_answers(id, delayed.unwrap_or_default())
@@ -325,7 +326,7 @@ impl SimulatedWorld {
         &mut self,
         id: u64,
         output: MessagesAndAnswers,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         for (to, message) in output.messages {
             self.oracle.check_sent_message(id, &message)?;
             self.send_message(id, to, &message);
@@ -339,7 +340,7 @@ impl SimulatedWorld {
     /// Checks that a member's data and leadership agree with those of the other members. Also adds
     /// the member's new watch events to `self.history`, which is used to check the clients'
     /// results.
-    fn check_member_agrees_with_others(&mut self, id: u64) -> Result<(), String> {
+    fn check_member_agrees_with_others(&mut self, id: u64) -> anyhow::Result<()> {
         let member_of_main_group =
             self.members.get_mut(&id).filter(|member| !member.is_in_other_group);
         let Some(process) = member_of_main_group.and_then(|member| member.process.as_mut()) else {
@@ -363,7 +364,7 @@ impl SimulatedWorld {
             view.history.silently_drop_oldest_event();
         }
         drop(view);
-        self.history.publish(&events).map_err(|why| format!("member {id}: {why}"))
+        self.history.publish(&events).map_err(|why| anyhow!("member {id}: {why}"))
     }
 
     /// Kills a member's process, with or without a power cut.

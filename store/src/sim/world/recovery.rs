@@ -1,6 +1,8 @@
 //! Checks that the simulated Raft group works again after the simulation has stopped injecting
 //! faults, such as crashes and network partitions.
 
+use anyhow::{anyhow, bail};
+
 use super::{PendingRequest, SimEvent, SimulatedRaftMember, SimulatedWorld, Ticket};
 use crate::sim::callers::Workload;
 
@@ -15,7 +17,7 @@ const OLD_REQUEST_TIMEOUT_MS: u64 = 10_000;
 impl SimulatedWorld {
     /// Stops all faults, and checks that the group recovers. The group must elect a leader and
     /// accept writes through its members, and all members must reach the same state.
-    pub(super) fn stop_faults_and_check_recovery(&mut self) -> Result<(), String> {
+    pub(super) fn stop_faults_and_check_recovery(&mut self) -> anyhow::Result<()> {
         self.are_faults_over = true;
         self.cut_links.clear();
         self.queue
@@ -30,7 +32,7 @@ impl SimulatedWorld {
             self.start_member(*id)?;
         }
         let deadline = self.now + RECOVERY_TIMEOUT_MS * self.plan.timeout_factor();
-        let mut why = String::from("the leader was never checked");
+        let mut why = anyhow!("the leader was never checked");
         while self.now < deadline {
             self.run_until(self.now + 500)?;
             match self.check_all_follow_one_leader() {
@@ -38,7 +40,7 @@ impl SimulatedWorld {
                 Err(reason) => why = reason,
             }
         }
-        Err(format!(
+        Err(anyhow!(
             "in the Raft simulation, the group did not recover after the faults: {why}\n{}",
             self.describe_members_and_requests()
         ))
@@ -76,7 +78,7 @@ impl SimulatedWorld {
 
     /// Checks that the group has exactly one leader, and that all running members follow this
     /// leader.
-    fn check_all_follow_one_leader(&self) -> Result<(), String> {
+    fn check_all_follow_one_leader(&self) -> anyhow::Result<()> {
         let group = || self.members.iter().filter(|(_, member)| !member.is_in_other_group);
         let running_members =
             || group().filter_map(|(id, member)| Some((*id, member.process.as_ref()?)));
@@ -84,17 +86,12 @@ impl SimulatedWorld {
             .filter(|(_, process)| process.shared.leadership_tx.borrow().is_leader)
             .collect();
         let [(leader, process)] = leaders[..] else {
-            return Err(format!(
-                "in the Raft simulation, the group has {} leaders instead of one",
-                leaders.len()
-            ));
+            bail!("in the Raft simulation, the group has {} leaders instead of one", leaders.len());
         };
         let members = process.shared.view.read().applied.members.clone();
         for (id, other) in running_members().filter(|(id, _)| members.contains(*id)) {
             if other.shared.leadership_tx.borrow().leader != Some(leader) {
-                return Err(format!(
-                    "member {id} does not follow the leader, which is member {leader}"
-                ));
+                bail!("member {id} does not follow the leader, which is member {leader}");
             }
         }
         Ok(())
@@ -102,7 +99,7 @@ impl SimulatedWorld {
 
     /// Checks that the simulated Raft group accepts writes after the faults have stopped. Then
     /// allows only reads for a while, and finally checks that all members have the same data.
-    fn check_writes_reach_all_members(&mut self) -> Result<(), String> {
+    fn check_writes_reach_all_members(&mut self) -> anyhow::Result<()> {
         // First wait for the answers to all requests that were sent during the faults. A client
         // sends one request at a time. So an unanswered request could keep the only client from
         // sending the test writes below.
@@ -113,11 +110,11 @@ impl SimulatedWorld {
         let deadline = self.now + OLD_REQUEST_TIMEOUT_MS * self.plan.timeout_factor().pow(2);
         while old_requests.iter().any(|ticket| self.pending_requests.contains_key(ticket)) {
             if self.now > deadline {
-                return Err(format!(
+                bail!(
                     "a request from the phase with faults was never answered, even after the \
                      simulation stopped injecting faults\n{}",
                     self.describe_members_and_requests()
-                ));
+                );
             }
             self.run_until(self.now + 100)?;
         }
@@ -125,20 +122,18 @@ impl SimulatedWorld {
         let before = self.history.acknowledged();
         self.run_until(self.now + 5_000 * self.plan.timeout_factor())?;
         if self.history.acknowledged() == before {
-            return Err(format!(
+            bail!(
                 "the simulated Raft group has a leader again after the faults, but the \
                  recovered group accepts no writes\n{}",
                 self.describe_members_and_requests()
-            ));
+            );
         }
         self.queue.retain(|_, event| !matches!(event, SimEvent::SendRequest { .. }));
         self.callers.iter_mut().for_each(|caller| caller.workload = Workload::Reads);
         self.run_until(self.now + 6_000 * self.plan.timeout_factor())?;
         let newest = self.history.newest();
         let Some(leader) = self.leader_process() else {
-            return Err(
-                "in the Raft simulation, the recovered group has lost its leader again".into()
-            );
+            bail!("in the Raft simulation, the recovered group has lost its leader again");
         };
         let (members, position, digest) = {
             let view = leader.shared.view.read();
@@ -154,33 +149,31 @@ impl SimulatedWorld {
                 let knows_remaining_member =
                     view.applied.members.ids().iter().any(|id| members.contains(*id));
                 if knows_remaining_member {
-                    return Err(format!(
-                        "member {id} was removed, but it was never told and is still running"
-                    ));
+                    bail!("member {id} was removed, but it was never told and is still running");
                 }
                 continue;
             }
             let recorded = members.contacts.get(id).map(|contact| &contact.address);
             if recorded != Some(&member.address) {
-                return Err(format!(
+                bail!(
                     "member {id} has the address {}, but the group has recorded {recorded:?} in \
                      Raft's list of members",
                     member.address
-                ));
+                );
             }
             if (view.applied.position, view.digest) != (position, digest) {
-                return Err(format!(
+                bail!(
                     "the state of member {id} at position {:?} differs from the leader's state \
                      at position {position:?}",
                     view.applied.position
-                ));
+                );
             }
             if view.snapshot.revision().0 != newest {
-                return Err(format!(
+                bail!(
                     "member {id} has only reached revision {}, but revision {newest} was \
                      published, which means that another member has shown it to clients",
                     view.snapshot.revision()
-                ));
+                );
             }
         }
         Ok(())
