@@ -540,7 +540,7 @@ impl<L: LogStore> RaftMemberCore<L> {
 
         // Show the new data to readers and watches, and tell Raft the index of the last applied log
         // entry.
-        self.publish_applied_state(events, effects.now(), false);
+        self.publish_applied_state(events, effects.now(), StateOrigin::Log);
         self.node.report_applied_index(self.applied.position.index);
         self.shared.counters.transactions.fetch_add(answers.len() as u64, Ordering::Relaxed);
 
@@ -607,14 +607,12 @@ impl<L: LogStore> RaftMemberCore<L> {
     }
 
     /// Makes the store's current data visible to readers and watches. `events` contains one list of
-    /// watch events for each transaction. Set `after_snapshot` if the data came from the leader's
-    /// snapshot. The watch history is then cleared, because it lacks the events that led to that
-    /// data.
+    /// watch events for each transaction.
     fn publish_applied_state(
         &mut self,
         events: Vec<Vec<Arc<Event>>>,
         now: Duration,
-        after_snapshot: bool,
+        origin: StateOrigin,
     ) {
         let revision = self.machine.revision();
         let members_changed =
@@ -627,7 +625,7 @@ impl<L: LogStore> RaftMemberCore<L> {
             for txn_events in events {
                 view.history.push(txn_events, now);
             }
-            if after_snapshot {
+            if origin == StateOrigin::Snapshot {
                 view.history.drop_through(revision);
             }
             view.snapshot = Snapshot::new(self.machine.entries().clone(), revision);
@@ -701,6 +699,16 @@ impl<L: LogStore> std::fmt::Debug for RaftMemberCore<L> {
             .field("reads", &self.reads)
             .finish_non_exhaustive()
     }
+}
+
+/// Where the state that a member publishes comes from.
+#[derive(PartialEq, Eq)]
+enum StateOrigin {
+    /// The member has applied log entries.
+    Log,
+    /// The member has installed the leader's snapshot. The watch history is then cleared, because
+    /// it lacks the events that led to that state.
+    Snapshot,
 }
 
 /// Returns whether only a leader sends messages of this type.

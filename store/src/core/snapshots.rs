@@ -26,7 +26,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::eraftpb::Message;
 
-use super::RaftMemberCore;
+use super::{RaftMemberCore, StateOrigin};
 use crate::log::{LogPosition, LogStore};
 use crate::messages::peer::PeerMessage;
 use crate::state::{SavedDataSummary, decode_meta};
@@ -295,7 +295,7 @@ impl<L: LogStore> RaftMemberCore<L> {
         self.applied = received.meta.applied;
         self.files.retention.reset_to_log_start(position);
         self.fail_sent_proposals();
-        self.publish_applied_state(Vec::new(), std::time::Duration::ZERO, true);
+        self.publish_applied_state(Vec::new(), std::time::Duration::ZERO, StateOrigin::Snapshot);
         self.node.report_applied_index(position.index);
     }
 

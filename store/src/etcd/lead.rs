@@ -87,7 +87,7 @@ impl LeaderElectionCandidate {
     pub(super) async fn run(mut self) {
         loop {
             let election = *self.election_rx.borrow_and_update();
-            self.publish_leadership(election, false);
+            self.publish_leadership(election, Role::Follower);
             if *self.resign_rx.borrow() {
                 return;
             }
@@ -114,7 +114,7 @@ impl LeaderElectionCandidate {
         let lease_requested_at = Instant::now();
         let lease = self.with_timeout(self.request_lease()).await?;
         let result = self.campaign(lease, lease_requested_at).await;
-        self.publish_leadership(*self.election_rx.borrow(), false);
+        self.publish_leadership(*self.election_rx.borrow(), Role::Follower);
         // Revoking the lease deletes the leader key, so that the other masters do not have to wait
         // until the lease expires.
         let request = LeaseRequest { id: lease };
@@ -166,7 +166,7 @@ impl LeaderElectionCandidate {
         };
 
         if has_won {
-            self.publish_leadership(election, true);
+            self.publish_leadership(election, Role::Leader);
             self.keep_renewing_lease(this_master, lease, lease_requested_at).await;
         }
         Ok(())
@@ -234,15 +234,22 @@ impl LeaderElectionCandidate {
             .unwrap_or_else(|_| Err(CallError::Failed("the request timed out".into())))
     }
 
-    fn publish_leadership(&self, election: ElectionState, is_leader: bool) {
+    fn publish_leadership(&self, election: ElectionState, role: Role) {
         let leader = election.leader.filter(|_| election.connected);
         let leadership = Leadership {
             term: election.leader.map_or(0, |leader| leader.term),
             leader: leader.map(|leader| leader.member),
-            is_leader,
+            is_leader: role == Role::Leader,
         };
         self.shared
             .leadership_tx
             .send_if_modified(|published| std::mem::replace(published, leadership) != leadership);
     }
+}
+
+/// This master's role in the election.
+#[derive(PartialEq, Eq)]
+enum Role {
+    Leader,
+    Follower,
 }

@@ -104,7 +104,15 @@ impl LogFiles {
         Self { closed_after_batch }
     }
 
-    fn wrap_descriptor(&self, path: &Path, is_newest: bool, descriptor: Descriptor) -> LogFile {
+    fn wrap_descriptor(
+        &self,
+        path: &Path,
+        permission: Permission,
+        descriptor: Descriptor,
+    ) -> LogFile {
+        // `raft-engine` opens only its newest log file for writing, so the permission shows whether
+        // this is that file.
+        let is_newest = permission == Permission::ReadWrite;
         let path = path.to_path_buf();
         let closed_after_batch = self.closed_after_batch;
         LogFile { descriptor: Arc::new(descriptor), path, is_newest, closed_after_batch }
@@ -117,15 +125,13 @@ impl FileSystem for LogFiles {
     type Writer = <DefaultFileSystem as FileSystem>::Writer;
 
     fn create<P: AsRef<Path>>(&self, path: P) -> io::Result<LogFile> {
-        Ok(self.wrap_descriptor(path.as_ref(), true, DefaultFileSystem.create(path.as_ref())?))
+        let descriptor = DefaultFileSystem.create(path.as_ref())?;
+        Ok(self.wrap_descriptor(path.as_ref(), Permission::ReadWrite, descriptor))
     }
 
     fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> io::Result<LogFile> {
-        // `raft-engine` opens only its newest log file for writing, so the permission shows whether
-        // this is that file.
-        let is_newest = permission == Permission::ReadWrite;
         let descriptor = DefaultFileSystem.open(path.as_ref(), permission)?;
-        Ok(self.wrap_descriptor(path.as_ref(), is_newest, descriptor))
+        Ok(self.wrap_descriptor(path.as_ref(), permission, descriptor))
     }
 
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {
