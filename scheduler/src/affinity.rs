@@ -146,8 +146,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::Term;
-    use crate::place::place;
-    use crate::testing::{cluster, from_json, pod, pod_with_labels};
+    use crate::testing::{cluster, from_json, place, pod, pod_with_labels};
 
     /// Returns a pod spec with one required term, which selects the pods of `app` on the same node.
     /// `kind` is `podAffinity` or `podAntiAffinity`.

@@ -21,7 +21,8 @@ use crate::filter::{Refusal, filter};
 use crate::images::ImageShares;
 use crate::score::{RawScores, SingleNodeScores, preferred_node_affinity};
 use crate::spread::{
-    SpreadConstraint, TopologySpreadPodSelector, pod_count_as_i32, topology_spread_penalties,
+    SpreadConstraint, Strictness, TopologySpreadPodSelector, pod_count_as_i32,
+    topology_spread_penalties,
 };
 use crate::topology::{PodCountsByTopologyDomain, Topology};
 
@@ -449,7 +450,7 @@ fn inter_pod_rules_for(
     let mut rules = Vec::new();
 
     // Add the required rules, which can refuse a node.
-    for constraint in SpreadConstraint::compile_all(pod, true) {
+    for constraint in SpreadConstraint::compile_all(pod, Strictness::Hard) {
         let counts = empty_counts(&constraint.topology_key);
         let without_nominees = empty_counts(&constraint.topology_key);
         rules.push((InterPodRule::HardSpread { constraint, without_nominees }, counts));
@@ -468,7 +469,7 @@ fn inter_pod_rules_for(
     }
 
     // Add the preferred rules. They never forbid a node, and only affect the node's score.
-    let soft_constraints = SpreadConstraint::compile_all(pod, false);
+    let soft_constraints = SpreadConstraint::compile_all(pod, Strictness::Soft);
     let default_constraints = SpreadConstraint::default_constraints(default_peers);
     for constraint in soft_constraints.into_iter().chain(default_constraints) {
         let counts = empty_counts(&constraint.topology_key);

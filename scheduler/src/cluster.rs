@@ -162,7 +162,7 @@ impl Cluster {
     }
 
     /// Returns the pod with this UID, if the pod is bound or assumed.
-    pub fn pods_by_uid(&self, uid: &str) -> Option<&Arc<PodInfo>> {
+    pub fn pod_by_uid(&self, uid: &str) -> Option<&Arc<PodInfo>> {
         self.pods.get(uid)
     }
 

@@ -419,8 +419,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::place::place;
-    use crate::testing::{cluster, pod, pod_with_labels, spec_requesting_cpu};
+    use crate::testing::{cluster, place, pod, pod_with_labels, spec_requesting_cpu};
 
     #[test]
     fn filters_name_their_reason() {

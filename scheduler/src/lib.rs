@@ -59,7 +59,6 @@ pub mod preempt;
 
 mod bind;
 mod changes;
-mod compat;
 mod explain;
 mod metrics;
 mod queue;

@@ -405,21 +405,13 @@ impl FilterFailureCounter {
     }
 }
 
-/// Chooses a node for `pod` as [`Placer::place`] does, and returns the node's name. This function
-/// caches nothing for later pods.
-pub fn place(pod: &PodInfo, cluster: &Cluster) -> Result<String, Unschedulable> {
-    let pod = Arc::new(pod.clone());
-    let placement = Placer::default().place(&pod, None, cluster)?;
-    Ok(placement.node)
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
 
     use super::*;
     use crate::sampling::ENOUGH_FITTING_NODES;
-    use crate::testing::{cluster, node, pod, spec_requesting_cpu};
+    use crate::testing::{cluster, node, place, pod, spec_requesting_cpu};
 
     /// Builds a cluster of 2,000 nodes. The node `n1234` gets `special_patch`, and all other nodes
     /// get `common_patch`.

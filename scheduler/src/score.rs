@@ -294,9 +294,9 @@ mod tests {
 
     use super::*;
     use crate::cluster::Cluster;
-    use crate::place::{Placer, place};
+    use crate::place::Placer;
     use crate::testing::{
-        cluster, from_json, pod, pod_with_labels, spec_requesting_cpu, zone_patch,
+        cluster, from_json, place, pod, pod_with_labels, spec_requesting_cpu, zone_patch,
     };
 
     const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";

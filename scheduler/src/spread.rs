@@ -21,6 +21,21 @@ use crate::topology::{IGNORED_NODE, PodCountsByTopologyDomain};
 const DEFAULT_CONSTRAINTS: [(&str, i64); 2] =
     [("kubernetes.io/hostname", 3), ("topology.kubernetes.io/zone", 5)];
 
+/// What a constraint does to a node that would violate it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Strictness {
+    /// The node is refused (`DoNotSchedule`).
+    Hard,
+    /// The node gets fewer points (`ScheduleAnyway`).
+    Soft,
+}
+
+impl Strictness {
+    fn of(constraint: &TopologySpreadConstraint) -> Self {
+        if constraint.when_unsatisfiable == "DoNotSchedule" { Self::Hard } else { Self::Soft }
+    }
+}
+
 /// Selects the existing pods that a topology spread constraint counts, such as the other replicas
 /// of an application. The scheduler tries to place the new pod away from these pods.
 #[derive(Debug, Clone, PartialEq)]
@@ -89,13 +104,11 @@ pub(crate) struct SpreadConstraint {
 }
 
 impl SpreadConstraint {
-    /// Compiles the hard spread constraints of `pod` if `hard` is `true`, and the soft constraints
-    /// otherwise.
-    pub(crate) fn compile_all(pod: &PodInfo, hard: bool) -> Vec<Self> {
+    /// Compiles the pod's constraints that have this `strictness`.
+    pub(crate) fn compile_all(pod: &PodInfo, strictness: Strictness) -> Vec<Self> {
         let all_constraints = pod.spec.topology_spread_constraints.iter().flatten();
-        let constraints: Vec<_> = all_constraints
-            .filter(|constraint| (constraint.when_unsatisfiable == "DoNotSchedule") == hard)
-            .collect();
+        let constraints: Vec<_> =
+            all_constraints.filter(|constraint| Strictness::of(constraint) == strictness).collect();
         let topology_keys: Arc<[String]> =
             constraints.iter().map(|constraint| constraint.topology_key.clone()).collect();
 
@@ -252,9 +265,8 @@ fn effective_selector(
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::place::place;
     use crate::pod_info::PodInfo;
-    use crate::testing::{cluster, pod, pod_with_labels, zone_patch};
+    use crate::testing::{cluster, place, pod, pod_with_labels, zone_patch};
 
     /// Returns a hard spread constraint with the topology key `key`, which selects the pods with
     /// the label `app=web`.

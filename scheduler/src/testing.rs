@@ -6,6 +6,14 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, PodInfo};
+use crate::place::{Placer, Unschedulable};
+
+/// Chooses a node for `pod` with a new [`Placer`], and returns the node's name.
+pub(crate) fn place(pod: &PodInfo, cluster: &Cluster) -> Result<String, Unschedulable> {
+    let pod = Arc::new(pod.clone());
+    let placement = Placer::default().place(&pod, None, cluster)?;
+    Ok(placement.node)
+}
 
 /// Returns a pod with this `name` and `spec`. The pod is in the namespace `default` and has the
 /// label `app=web`.

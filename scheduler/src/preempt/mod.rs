@@ -45,6 +45,22 @@ pub struct Preemption {
     pub victims: Vec<Arc<PodInfo>>,
 }
 
+/// The reason why preemption cannot make room for a pod.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CannotPreempt {
+    /// The pod may not evict other pods.
+    #[error("not eligible due to preemptionPolicy=Never.")]
+    NotEligible,
+    /// Evictions help on no node.
+    #[error("{}", no_nodes_available_message(*.nodes, .reasons))]
+    NoNode {
+        /// The number of nodes in the cluster.
+        nodes: usize,
+        /// For each reason, the number of nodes to which it applies.
+        reasons: HashMap<String, usize>,
+    },
+}
+
 /// Returns `true` if the victims of an earlier preemption for `pod` are still terminating on the
 /// pod's `nominated` node. In that case, the pod must not start a second preemption.
 pub fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool {
@@ -116,21 +132,20 @@ fn may_run_on_node(pod: &PodInfo, node: &NodeInfo, is_awaiting_victims: bool) ->
     filter(pod, with_nominees.as_ref().unwrap_or(node)).is_empty()
 }
 
-/// Picks a node and the victims on that node for a pod that fits nowhere. The error is the message
-/// that explains why preemption cannot help.
+/// Picks a node and the victims on that node for a pod that fits nowhere.
 pub fn plan_preemption(
     pod: &Arc<PodInfo>,
     placer: &mut Placer,
     cluster: &Cluster,
-) -> Result<Preemption, String> {
+) -> Result<Preemption, CannotPreempt> {
     if !pod.may_preempt {
-        return Err("not eligible due to preemptionPolicy=Never.".to_owned());
+        return Err(CannotPreempt::NotEligible);
     }
     let nodes = cluster.nodes();
     let Ok(requirements) = cluster.claim_requirements(pod) else {
         // No eviction can repair a problem with the pod's claims.
-        let reasons = HashMap::from([(NOT_HELPFUL, nodes.len())]);
-        return Err(no_nodes_available_message(nodes.len(), &reasons));
+        let reasons = HashMap::from([(NOT_HELPFUL.to_owned(), nodes.len())]);
+        return Err(CannotPreempt::NoNode { nodes: nodes.len(), reasons });
     };
 
     // Find the nodes on which evictions could help.
@@ -140,11 +155,11 @@ pub fn plan_preemption(
 
     // Skip the search if the whole cluster has no pod with a lower priority.
     if !cluster.has_pod_below_priority(pod.priority) && !promising_nodes.is_empty() {
-        let mut reasons = HashMap::from([(NO_VICTIMS, promising_nodes.len())]);
+        let mut reasons = HashMap::from([(NO_VICTIMS.to_owned(), promising_nodes.len())]);
         if unhelpful_count > 0 {
-            reasons.insert(NOT_HELPFUL, unhelpful_count);
+            reasons.insert(NOT_HELPFUL.to_owned(), unhelpful_count);
         }
-        return Err(no_nodes_available_message(nodes.len(), &reasons));
+        return Err(CannotPreempt::NoNode { nodes: nodes.len(), reasons });
     }
 
     // On each node where evictions could help, find the pods that would have to be evicted. Keep
@@ -177,7 +192,7 @@ pub fn plan_preemption(
 
     let Some(best) = best else {
         reasons.retain(|_, count| *count > 0);
-        return Err(no_nodes_available_message(nodes.len(), &reasons));
+        return Err(CannotPreempt::NoNode { nodes: nodes.len(), reasons });
     };
     Ok(Preemption { node: nodes[best.index].name().to_owned(), victims: best.victims })
 }

@@ -8,8 +8,9 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::place::place;
-use crate::testing::{cluster, from_json, pod, pod_with_labels, spec_requesting_cpu, zone_patch};
+use crate::testing::{
+    cluster, from_json, place, pod, pod_with_labels, spec_requesting_cpu, zone_patch,
+};
 
 /// Returns a pod that requests this number of `cores`, and has this `priority` and start time.
 fn pod_with_cores(name: &str, cores: i64, priority: i32, started: i64) -> PodInfo {
@@ -25,7 +26,10 @@ fn budget_for_app(app: &str, allowed: i32) -> PodDisruptionBudget {
 }
 
 /// Plans a preemption for `pod`, and returns the chosen node and the names of the victims.
-fn plan_node_and_victims(pod: PodInfo, cluster: &Cluster) -> Result<(String, Vec<String>), String> {
+fn plan_node_and_victims(
+    pod: PodInfo,
+    cluster: &Cluster,
+) -> Result<(String, Vec<String>), CannotPreempt> {
     assert!(place(&pod, cluster).is_err(), "it fits without preemption");
     let plan = plan_preemption(&Arc::new(pod), &mut Placer::default(), cluster)?;
     Ok((plan.node, plan.victims.iter().map(|victim| victim.name.clone()).collect()))
@@ -204,7 +208,8 @@ fn nobody_is_evicted_without_need() {
     for (name, pod, bound, expected) in cases {
         let bound = bound.into_iter().map(|pod| (pod, "n")).collect();
         let victims = plan_node_and_victims(pod, &cluster(&[("n", json!({}))], bound))
-            .map(|(_, victims)| victims);
+            .map(|(_, victims)| victims)
+            .map_err(|error| error.to_string());
         let expected =
             expected.map(|names| names.into_iter().map(str::to_owned).collect::<Vec<_>>());
         assert_eq!(victims, expected.map_err(str::to_owned), "{name}");

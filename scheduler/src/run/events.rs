@@ -224,7 +224,7 @@ impl Scheduler {
         // The API shows no node for this pod. If the cache nevertheless has the pod on a node, the
         // scheduler has already chosen that node. The pod then only waits for its claims or its
         // binding, and must not be scheduled again.
-        let is_assumed = self.cluster.pods_by_uid(&info.uid).is_some();
+        let is_assumed = self.cluster.pod_by_uid(&info.uid).is_some();
         if is_assumed {
             self.queue.update_in_flight_pod(Arc::new(info));
         } else {
@@ -253,7 +253,7 @@ impl Scheduler {
             self.free_room_of_pod(&pod.uid);
         }
 
-        let cached_pod = self.cluster.pods_by_uid(&pod.uid);
+        let cached_pod = self.cluster.pod_by_uid(&pod.uid);
         self.changes.record(changes_caused_by_bound_pod(cached_pod, &pod));
         self.cluster.upsert_pod(Arc::new(pod));
     }
@@ -485,7 +485,7 @@ impl Scheduler {
             self.cluster.upsert_pod(victim);
         }
 
-        let is_assumed_or_bound = self.cluster.pods_by_uid(&pod.uid).is_some();
+        let is_assumed_or_bound = self.cluster.pod_by_uid(&pod.uid).is_some();
         if self.queue.contains(&pod.uid) && !is_assumed_or_bound {
             self.queue.back_off(pod, Instant::now());
         }

@@ -71,7 +71,7 @@ impl Scheduler {
                 PreemptionOutcome::Nominated
             }
             Err(why_impossible) => {
-                reasons.preemption = Some(why_impossible);
+                reasons.preemption = Some(why_impossible.to_string());
                 let hint = self.hint_after_failed_preemption(pod, &reasons);
                 let nomination = self.end_nomination(pod, nominated_node);
                 self.refuse_pod(pod, &reasons, hint, nomination);
@@ -143,7 +143,7 @@ impl Scheduler {
 
         // A pod that has lost its reserved node and was not placed must wait for a back-off.
         // Otherwise, preempting pods could push each other from node to node without end.
-        let was_placed = self.cluster.pods_by_uid(&pod.uid).is_some();
+        let was_placed = self.cluster.pod_by_uid(&pod.uid).is_some();
         if !was_placed {
             self.queue.back_off(pod, now);
         }

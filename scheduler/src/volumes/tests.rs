@@ -6,8 +6,7 @@ use serde_json::{Value, json};
 use super::csi::CsiChange;
 use super::*;
 use crate::cluster::Cluster;
-use crate::place::place;
-use crate::testing::{from_json, node, pod};
+use crate::testing::{from_json, node, place, pod};
 
 fn cluster_with_storage(objects: Vec<Value>) -> Cluster {
     let mut cluster = Cluster::default();

@@ -83,7 +83,7 @@ impl Scheduler {
     }
 
     fn node_of(&self, pod: &str) -> Option<&str> {
-        self.cluster.pods_by_uid(pod)?.node.as_deref()
+        self.cluster.pod_by_uid(pod)?.node.as_deref()
     }
 }
 
@@ -192,13 +192,13 @@ async fn the_room_of_a_victim_is_kept_until_the_preemptor_has_it() {
     let mut scheduler = scheduler_with_full_node().await;
     scheduler.receive_pending_pod("high", None, one_core_spec(10));
     scheduler.run_until_idle().await;
-    let victim = scheduler.cluster.pods_by_uid("low").unwrap();
+    let victim = scheduler.cluster.pod_by_uid("low").unwrap();
     assert!(victim.terminating && victim.preempted);
     assert_eq!(scheduler.cluster.nominated_node("high"), Some("a"));
     // The scheduler writes the victim's condition before it deletes the victim. So the watch first
     // shows an update in which the victim is not terminating yet.
     scheduler.receive_bound_pod("low", "a", 0);
-    assert!(scheduler.cluster.pods_by_uid("low").unwrap().terminating);
+    assert!(scheduler.cluster.pod_by_uid("low").unwrap().terminating);
 
     for name in ["replacement", "another-high"] {
         scheduler.receive_pending_pod(
@@ -251,9 +251,9 @@ async fn a_victim_that_is_not_evicted_is_preempted_again() {
     let pod = scheduler.queue.get("high").unwrap().clone();
     let victim = scheduler.evicting["low"].clone();
     scheduler.apply_update(MainLoopMessage::EvictionFailed(pod, victim));
-    assert!(!scheduler.cluster.pods_by_uid("low").unwrap().terminating);
+    assert!(!scheduler.cluster.pod_by_uid("low").unwrap().terminating);
     scheduler.run_until_idle().await;
-    assert!(scheduler.cluster.pods_by_uid("low").unwrap().terminating);
+    assert!(scheduler.cluster.pod_by_uid("low").unwrap().terminating);
 }
 
 #[tokio::test]
