@@ -194,7 +194,7 @@ impl TaskBuilder<'_> {
         );
         let cancel = self.cancel.clone();
         if self.without.controller(C::NAME) {
-            named_task(C::NAME, runner::keep_work_queue_empty(queue.untyped, cancel))
+            named_task(C::NAME, runner::keep_work_queue_empty(queue, cancel))
         } else {
             named_task(C::NAME, runner::run(controller, queue, cancel))
         }

@@ -7,9 +7,8 @@
 //! process handles a request in the task of the sender. The runner therefore stores the pass in a
 //! task-local variable, and the API server reads that variable with `current_pass`.
 
+use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
-
-use crate::framework::any_key::AnyKey;
 
 /// Lines of text about one reconciliation, for slow motion. Slow motion is a teaching mode that
 /// announces each write. It stores the lines once, and reuses them for the later writes of the same
@@ -22,7 +21,7 @@ struct RunningReconcile {
     /// The name of the controller that is reconciling.
     controller: &'static str,
     /// The work queue key that is being reconciled, usually an object's namespace and name.
-    key: AnyKey,
+    key: Box<dyn Debug + Send>,
     /// A place where the caller of `current_pass` can store lines of text until this reconciliation
     /// ends. It is allocated only when `current_pass` is called.
     notes: OnceLock<PassNotes>,
@@ -48,7 +47,7 @@ pub fn current_pass() -> Option<(&'static str, String, PassNotes)> {
 /// future runs.
 pub(crate) fn with_task_local_reconcile_info<F: Future>(
     controller: &'static str,
-    key: AnyKey,
+    key: Box<dyn Debug + Send>,
     pass: F,
 ) -> impl Future<Output = F::Output> {
     let running_pass = RunningReconcile { controller, key, notes: OnceLock::new() };

@@ -15,7 +15,6 @@
 //! A cache shows a controller's own writes only after a short delay. `expectations` keep the
 //! controller from doing the same work twice during that delay.
 
-pub(crate) mod any_key;
 pub(crate) mod cache;
 pub(crate) mod context;
 pub(crate) mod countdown;

@@ -23,7 +23,8 @@
 //! pass, which computes the delay again.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::marker::PhantomData;
+use std::fmt::Debug;
+use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +33,6 @@ use skiff_util::clock::WallTimer;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::framework::any_key::{AnyKey, QueueKey};
 use crate::framework::metrics::QueueMetrics;
 use crate::framework::pace::ReconcileRateLimit;
 
@@ -48,63 +48,37 @@ const MAX_BACKOFF_AFTER_CHANGE: Duration = Duration::from_secs(1);
 /// for a longer delay, the object is reconciled after this time anyway.
 const MAX_DELAY: Duration = Duration::from_secs(24 * 3600);
 
-/// A controller's work queue, with keys of type `K`. A clone refers to the same queue.
+/// A type that can identify the objects in a work queue, such as a namespace and a name.
+pub(crate) trait QueueKey: Clone + Debug + Eq + Hash + Send + Sync + 'static {}
+
+impl<K: Clone + Debug + Eq + Hash + Send + Sync + 'static> QueueKey for K {}
+
+/// A controller's work queue. The controller's main loop takes the keys from this queue and
+/// reconciles the objects that they identify. A clone refers to the same queue.
+#[derive(Clone)]
 pub(crate) struct Queue<K> {
-    /// The implementation of the queue, which does not depend on the type of the keys.
-    pub(crate) untyped: Arc<UntypedQueue>,
-    key_type: PhantomData<fn(K)>,
-}
-
-impl<K> Clone for Queue<K> {
-    fn clone(&self) -> Self {
-        Self { untyped: Arc::clone(&self.untyped), key_type: PhantomData }
-    }
-}
-
-impl<K: QueueKey> Queue<K> {
-    /// Creates an empty work queue.
-    pub(crate) fn new() -> Self {
-        Self { untyped: UntypedQueue::new(), key_type: PhantomData }
-    }
-
-    /// Adds the object identified by `key` to the work queue, so that it is reconciled as soon as
-    /// possible.
-    pub(crate) fn add(&self, key: K) {
-        self.untyped.add(AnyKey::new(key));
-    }
-
-    /// Schedules the object `key` to be reconciled after `delay`, or after one day if `delay` is
-    /// longer. If the object is already scheduled for an earlier time, that time remains.
-    pub(crate) fn add_after(&self, key: K, delay: Duration) {
-        self.untyped.add_after(AnyKey::new(key), delay);
-    }
-}
-
-/// A controller's work queue, for keys of any type. The controller's main loop takes the keys from
-/// this queue and reconciles the objects that they identify.
-pub(crate) struct UntypedQueue {
-    state: Mutex<QueueState>,
+    state: Arc<Mutex<QueueState<K>>>,
     /// Wakes the task that waits in [`Self::next`] when a key has been added.
-    key_added: Notify,
+    key_added: Arc<Notify>,
 }
 
 /// The keys of a work queue. A key moves from `delayed` (if it has a delay) to `ready`, and then
 /// to `running`.
-struct QueueState {
+struct QueueState<K> {
     /// The objects that can be reconciled now, in the order in which they were added.
-    ready: VecDeque<ReadyQueueItem>,
+    ready: VecDeque<ReadyQueueItem<K>>,
     /// The objects that wait to be reconciled. These are all objects in `ready`, and the objects
     /// that were added again while they were being reconciled.
-    needs_pass: HashSet<AnyKey>,
+    needs_pass: HashSet<K>,
     /// The objects that the controller is reconciling at this moment.
-    running: HashSet<AnyKey>,
+    running: HashSet<K>,
     /// The objects that must be reconciled at a later time.
-    delayed: DelayedKeys,
+    delayed: DelayedKeys<K>,
 
     /// The retry back-off of each object whose last reconciliation has failed.
-    backoffs: HashMap<AnyKey, FailureBackoff>,
+    backoffs: HashMap<K, FailureBackoff>,
     /// The rate limit of each object that was reconciled recently.
-    rate_limits: RateLimits,
+    rate_limits: RateLimits<K>,
 
     /// A timer that detects jumps of the wall clock. After a jump, the scheduled times of the
     /// objects in `delayed` may be wrong.
@@ -114,8 +88,8 @@ struct QueueState {
 }
 
 /// An item of the work queue whose object can be reconciled now, without any further delay.
-struct ReadyQueueItem {
-    key: AnyKey,
+struct ReadyQueueItem<K> {
+    key: K,
     /// Since this time, the object has been ready to be reconciled, and has only been waiting for
     /// its turn.
     ready_since: Instant,
@@ -129,19 +103,20 @@ struct FailureBackoff {
     earliest_retry: Instant,
 }
 
-impl UntypedQueue {
-    fn new() -> Arc<Self> {
+impl<K: QueueKey> Queue<K> {
+    /// Creates an empty work queue.
+    pub(crate) fn new() -> Self {
         let state = QueueState {
             ready: VecDeque::new(),
             needs_pass: HashSet::new(),
             running: HashSet::new(),
-            delayed: DelayedKeys::default(),
+            delayed: DelayedKeys::new(),
             backoffs: HashMap::new(),
-            rate_limits: RateLimits::default(),
+            rate_limits: RateLimits { by_key: HashMap::new(), cleanup_threshold: 0 },
             wall_timer: WallTimer::start(),
             metrics: None,
         };
-        Arc::new(Self { state: Mutex::new(state), key_added: Notify::new() })
+        Self { state: Arc::new(Mutex::new(state)), key_added: Arc::default() }
     }
 
     /// Makes the work queue update `metrics` from now on. The objects that are already waiting for
@@ -155,14 +130,14 @@ impl UntypedQueue {
 
     /// Adds the object identified by `key` to the work queue, so that it is reconciled as soon as
     /// possible.
-    fn add(&self, key: AnyKey) {
+    pub(crate) fn add(&self, key: K) {
         self.state.lock().enqueue(key, Instant::now());
         self.key_added.notify_one();
     }
 
     /// Schedules the object `key` to be reconciled after `delay`, or after one day if `delay` is
-    /// longer.
-    pub(crate) fn add_after(&self, key: AnyKey, delay: Duration) {
+    /// longer. If the object is already scheduled for an earlier time, that time remains.
+    pub(crate) fn add_after(&self, key: K, delay: Duration) {
         if delay.is_zero() {
             self.add(key);
             return;
@@ -179,7 +154,7 @@ impl UntypedQueue {
     /// caller calls [`Self::finish_reconcile`].
     ///
     /// This method is cancel-safe: no key is lost if the future is dropped.
-    pub(crate) async fn next(&self) -> AnyKey {
+    pub(crate) async fn next(&self) -> K {
         loop {
             // Look for an object that can be reconciled now. The block releases the lock before the
             // task sleeps.
@@ -204,7 +179,7 @@ impl UntypedQueue {
     }
 
     /// Records that the pass for `key` has ended, so that the queue may return the key again.
-    pub(crate) fn finish_reconcile(&self, key: &AnyKey) {
+    pub(crate) fn finish_reconcile(&self, key: &K) {
         let mut state = self.state.lock();
         state.running.remove(key);
 
@@ -221,7 +196,7 @@ impl UntypedQueue {
     /// Returns whether the caller should log a warning, because the reconciliations of the object
     /// `key` have been rate limited for too long. The result is `true` only once while the object
     /// stays rate limited.
-    pub(crate) fn should_warn_of_reconcile_loop(&self, key: &AnyKey) -> bool {
+    pub(crate) fn should_warn_of_reconcile_loop(&self, key: &K) -> bool {
         let mut state = self.state.lock();
         match state.rate_limits.by_key.get_mut(key) {
             Some(rate_limit) => rate_limit.should_warn(Instant::now()),
@@ -231,22 +206,22 @@ impl UntypedQueue {
 
     /// Forgets the earlier failures of the object `key`. Call this method after the object was
     /// reconciled successfully.
-    pub(crate) fn reset_backoff(&self, key: &AnyKey) {
+    pub(crate) fn reset_backoff(&self, key: &K) {
         self.state.lock().backoffs.remove(key);
     }
 
     /// Records that the key's pass has failed, and queues the key again after a back-off. Returns
     /// the length of the back-off.
-    pub(crate) fn retry_with_backoff(&self, key: &AnyKey) -> Duration {
+    pub(crate) fn retry_with_backoff(&self, key: &K) -> Duration {
         let delay = self.state.lock().record_failure(key, Instant::now());
         self.add_after(key.clone(), delay);
         delay
     }
 }
 
-impl QueueState {
+impl<K: QueueKey> QueueState<K> {
     /// Queues the key for a pass as soon as the queue's rules allow.
-    fn enqueue(&mut self, key: AnyKey, now: Instant) {
+    fn enqueue(&mut self, key: K, now: Instant) {
         // Postpone the object if its back-off or its rate limit does not allow a reconciliation
         // now. If the object is being reconciled at this moment, this check takes place later, when
         // `finish_reconcile` queues the object again.
@@ -279,7 +254,7 @@ impl QueueState {
 
     /// Schedules the object `key` to be reconciled at the time `due_at`, unless it will be
     /// reconciled earlier anyway.
-    fn enqueue_at(&mut self, key: AnyKey, due_at: Instant) {
+    fn enqueue_at(&mut self, key: K, due_at: Instant) {
         if self.needs_pass.contains(&key) || self.delayed.is_due_by(&key, due_at) {
             return;
         }
@@ -289,7 +264,7 @@ impl QueueState {
     /// Returns the earliest time when the object `key` may be reconciled, according to both its
     /// back-off and its rate limit. Returns `None` if the object has neither a back-off nor a rate
     /// limit.
-    fn earliest_allowed_reconcile_time(&self, key: &AnyKey) -> Option<Instant> {
+    fn earliest_allowed_reconcile_time(&self, key: &K) -> Option<Instant> {
         let after_backoff = self.backoffs.get(key).map(|backoff| backoff.earliest_retry);
         let after_rate_limit =
             self.rate_limits.by_key.get(key).map(ReconcileRateLimit::next_pass_at);
@@ -299,7 +274,7 @@ impl QueueState {
 
     /// Takes the oldest ready key and records that its pass is running. Returns `None` if no key
     /// is ready.
-    fn start_next_reconcile(&mut self, now: Instant) -> Option<AnyKey> {
+    fn start_next_reconcile(&mut self, now: Instant) -> Option<K> {
         let ReadyQueueItem { key, ready_since } = self.ready.pop_front()?;
         if let Some(metrics) = &self.metrics {
             metrics.depth.dec();
@@ -314,7 +289,7 @@ impl QueueState {
 
     /// Records that the reconciliation of the object `key` has failed, and returns the delay before
     /// the retry.
-    fn record_failure(&mut self, key: &AnyKey, now: Instant) -> Duration {
+    fn record_failure(&mut self, key: &K, now: Instant) -> Duration {
         if let Some(metrics) = &self.metrics {
             metrics.retries.inc();
         }
@@ -342,7 +317,7 @@ impl QueueState {
         self.wall_timer = WallTimer::start();
 
         let delayed_keys = self.delayed.by_due_time.values();
-        let affected_keys: Vec<AnyKey> = delayed_keys.chain(&self.running).cloned().collect();
+        let affected_keys: Vec<K> = delayed_keys.chain(&self.running).cloned().collect();
         for key in affected_keys {
             self.enqueue(key, now);
         }
@@ -356,7 +331,7 @@ impl QueueState {
     }
 }
 
-impl Drop for QueueState {
+impl<K> Drop for QueueState<K> {
     /// Subtracts the queue's ready keys from the metric `workqueue_depth`. A master that is no
     /// longer the leader then reports no waiting keys.
     fn drop(&mut self) {
@@ -368,12 +343,11 @@ impl Drop for QueueState {
 
 /// The keys that need a pass at a later time. Both maps contain the same keys, so that a lookup is
 /// fast both by key and by time.
-#[derive(Default)]
-struct DelayedKeys {
+struct DelayedKeys<K> {
     /// For each postponed object, the time at which it must be reconciled.
-    by_key: HashMap<AnyKey, DueTime>,
+    by_key: HashMap<K, DueTime>,
     /// The postponed objects, sorted by the time at which they must be reconciled.
-    by_due_time: BTreeMap<DueTime, AnyKey>,
+    by_due_time: BTreeMap<DueTime, K>,
     /// The last number that was used for `DueTime::sequence`. It grows each time that an object is
     /// postponed.
     last_sequence: u64,
@@ -387,10 +361,14 @@ struct DueTime {
     sequence: u64,
 }
 
-impl DelayedKeys {
+impl<K: QueueKey> DelayedKeys<K> {
+    fn new() -> Self {
+        Self { by_key: HashMap::new(), by_due_time: BTreeMap::new(), last_sequence: 0 }
+    }
+
     /// Schedules the object `key` to be reconciled at the time `due_at`. This replaces any other
     /// time that was scheduled for the object.
-    fn insert(&mut self, key: AnyKey, due_at: Instant) {
+    fn insert(&mut self, key: K, due_at: Instant) {
         self.remove(&key);
         self.last_sequence += 1;
         let due_time = DueTime { instant: due_at, sequence: self.last_sequence };
@@ -399,7 +377,7 @@ impl DelayedKeys {
     }
 
     /// Cancels the later reconciliation of the object `key`, if one is scheduled.
-    fn remove(&mut self, key: &AnyKey) {
+    fn remove(&mut self, key: &K) {
         if let Some(due_time) = self.by_key.remove(key) {
             self.by_due_time.remove(&due_time);
         }
@@ -407,7 +385,7 @@ impl DelayedKeys {
 
     /// Returns whether the object `key` is already scheduled to be reconciled at `deadline` or
     /// earlier.
-    fn is_due_by(&self, key: &AnyKey, deadline: Instant) -> bool {
+    fn is_due_by(&self, key: &K, deadline: Instant) -> bool {
         self.by_key.get(key).is_some_and(|due_time| due_time.instant <= deadline)
     }
 
@@ -420,7 +398,7 @@ impl DelayedKeys {
 
     /// Removes the postponed object with the earliest scheduled time, and returns its key. Returns
     /// `None` if there is no such object, or if its time has not come yet.
-    fn pop_due_key(&mut self, now: Instant) -> Option<AnyKey> {
+    fn pop_due_key(&mut self, now: Instant) -> Option<K> {
         let first = self.by_due_time.first_entry()?;
         if first.key().instant > now {
             return None;
@@ -432,18 +410,17 @@ impl DelayedKeys {
 }
 
 /// The rate limit of each object that the controller has reconciled recently.
-#[derive(Default)]
-struct RateLimits {
-    by_key: HashMap<AnyKey, ReconcileRateLimit>,
+struct RateLimits<K> {
+    by_key: HashMap<K, ReconcileRateLimit>,
     /// When `by_key` reaches this size, the rate limits of objects that were not reconciled
     /// recently are removed.
     cleanup_threshold: usize,
 }
 
-impl RateLimits {
+impl<K: QueueKey> RateLimits<K> {
     /// Records in the rate limit of the object `key` that a reconciliation of the object begins
     /// now.
-    fn count_reconcile(&mut self, key: &AnyKey, now: Instant) {
+    fn count_reconcile(&mut self, key: &K, now: Instant) {
         // Remove the entries of idle keys, so that the map does not grow forever. This scans the
         // whole map, so the next cleanup waits until the map has doubled in size.
         if self.by_key.len() >= self.cleanup_threshold {
@@ -461,29 +438,6 @@ impl RateLimits {
 mod tests {
     use super::*;
 
-    /// The tests of all controllers use these methods to act as the runner, with typed keys.
-    impl<K: QueueKey + Clone> Queue<K> {
-        pub(crate) async fn next(&self) -> K {
-            self.untyped.next().await.downcast::<K>().clone()
-        }
-
-        pub(crate) fn finish_pass(&self, key: &K) {
-            self.untyped.finish_reconcile(&AnyKey::new(key.clone()));
-        }
-
-        fn should_warn_of_endless_passes(&self, key: &K) -> bool {
-            self.untyped.should_warn_of_reconcile_loop(&AnyKey::new(key.clone()))
-        }
-
-        fn reset_backoff(&self, key: &K) {
-            self.untyped.reset_backoff(&AnyKey::new(key.clone()));
-        }
-
-        fn retry_with_backoff(&self, key: &K) -> Duration {
-            self.untyped.retry_with_backoff(&AnyKey::new(key.clone()))
-        }
-    }
-
     /// Takes the next ready key without waiting. Returns `None` if no key is ready.
     async fn take_ready_key(queue: &Queue<&'static str>) -> Option<&'static str> {
         tokio::time::timeout(Duration::ZERO, queue.next()).await.ok()
@@ -497,9 +451,9 @@ mod tests {
         assert_eq!(take_ready_key(&queue).await, Some("a"));
         queue.add("a");
         assert_eq!(take_ready_key(&queue).await, None, "its pass still runs");
-        queue.finish_pass(&"a");
+        queue.finish_reconcile(&"a");
         assert_eq!(take_ready_key(&queue).await, Some("a"));
-        queue.finish_pass(&"a");
+        queue.finish_reconcile(&"a");
         assert_eq!(take_ready_key(&queue).await, None);
     }
 
@@ -515,11 +469,11 @@ mod tests {
         assert_eq!(start.elapsed(), Duration::from_secs(2));
         assert_eq!(queue.next().await, "b");
         assert_eq!(start.elapsed(), Duration::from_secs(3));
-        queue.finish_pass(&"a");
+        queue.finish_reconcile(&"a");
         queue.add_after("a", Duration::from_secs(10));
         queue.add("a");
         assert_eq!(take_ready_key(&queue).await, Some("a"));
-        queue.finish_pass(&"a");
+        queue.finish_reconcile(&"a");
         tokio::time::advance(Duration::from_secs(20)).await;
         assert_eq!(
             take_ready_key(&queue).await,
@@ -542,12 +496,12 @@ mod tests {
                     queue.add("a");
                 }
                 queue.retry_with_backoff(&key);
-                queue.finish_pass(&key);
+                queue.finish_reconcile(&key);
                 queue.add("a");
             }
             queue.next().await;
             queue.reset_backoff(&"a");
-            queue.finish_pass(&"a");
+            queue.finish_reconcile(&"a");
             queue.add("a");
             assert_eq!(
                 take_ready_key(&queue).await,
@@ -568,7 +522,7 @@ mod tests {
         for _ in 0..20 {
             let key = queue.next().await;
             queue.retry_with_backoff(&key);
-            queue.finish_pass(&key);
+            queue.finish_reconcile(&key);
         }
         assert_eq!(take_ready_key(&queue).await, None);
         tokio::time::advance(MAX_BACKOFF_AFTER_CHANGE).await;
@@ -605,8 +559,8 @@ mod tests {
             let key = queue.next().await;
             queue.add("a");
             queue.reset_backoff(&key);
-            warnings += i32::from(queue.should_warn_of_endless_passes(&key));
-            queue.finish_pass(&key);
+            warnings += i32::from(queue.should_warn_of_reconcile_loop(&key));
+            queue.finish_reconcile(&key);
             passes += 1;
         }
         assert!((600..800).contains(&passes), "{passes} passes");
@@ -639,7 +593,7 @@ mod tests {
         assert_eq!(tokio::join!(queue.next(), jump).0, "delayed");
         assert_eq!(start.elapsed(), Duration::ZERO);
         queue.add_after("running", hour);
-        queue.finish_pass(&"running");
+        queue.finish_reconcile(&"running");
         assert_eq!(take_ready_key(&queue).await, Some("running"));
         assert_eq!(take_ready_key(&queue).await, None);
     }

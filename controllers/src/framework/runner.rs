@@ -20,11 +20,10 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, debug_span, warn};
 
-use crate::framework::any_key::{AnyKey, QueueKey};
 use crate::framework::current_pass::with_task_local_reconcile_info;
 use crate::framework::error::{Error, chain};
 use crate::framework::metrics::QueueMetrics;
-use crate::framework::queue::{Queue, UntypedQueue};
+use crate::framework::queue::{Queue, QueueKey};
 
 /// The maximum number of objects that one controller reconciles concurrently. A reconciliation
 /// mostly waits for the API server, which can save many concurrent writes with one disk sync.
@@ -68,11 +67,11 @@ type PassFuture = BoxFuture<'static, Result<NextReconcile, Error>>;
 
 /// A function that takes an object's key from the work queue, and returns the future that
 /// reconciles that object.
-type PassFactory = Box<dyn Fn(AnyKey) -> PassFuture + Send + Sync>;
+type PassFactory<K> = Box<dyn Fn(K) -> PassFuture + Send + Sync>;
 
 /// The result of one reconciliation, with the work queue key of the reconciled object.
-struct FinishedReconcile {
-    key: AnyKey,
+struct FinishedReconcile<K> {
+    key: K,
     result: Result<NextReconcile, Error>,
 }
 
@@ -86,25 +85,25 @@ pub(crate) fn run<C: Controller>(
     queue: Queue<C::Key>,
     cancel: CancellationToken,
 ) -> BoxFuture<'static, anyhow::Result<()>> {
-    // Hide the controller's type in a closure, so that `run_passes` is compiled only once.
-    let create_pass: PassFactory = Box::new(move |key| {
+    // The closure is boxed, so that controllers with the same type of key share `run_passes`.
+    let create_pass: PassFactory<C::Key> = Box::new(move |key| {
         let controller = Arc::clone(&controller);
-        Box::pin(async move { controller.pass(key.downcast()).await })
+        Box::pin(async move { controller.pass(&key).await })
     });
-    Box::pin(run_passes(C::NAME, create_pass, queue.untyped, cancel))
+    Box::pin(run_passes(C::NAME, create_pass, queue, cancel))
 }
 
 /// Runs the main loop of the controller whose name is `controller`.
-async fn run_passes(
+async fn run_passes<K: QueueKey>(
     controller: &'static str,
-    create_pass: PassFactory,
-    queue: Arc<UntypedQueue>,
+    create_pass: PassFactory<K>,
+    queue: Queue<K>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let metrics = QueueMetrics::for_controller(controller)?;
     queue.attach_metrics(metrics.clone());
 
-    let mut passes: JoinSet<FinishedReconcile> = JoinSet::new();
+    let mut passes: JoinSet<FinishedReconcile<K>> = JoinSet::new();
     loop {
         tokio::select! {
             // The controller must stop. Abort the running passes, and wait until they have ended.
@@ -131,8 +130,8 @@ async fn run_passes(
 
 /// Takes each key from the queue without running a pass, until `cancel` is cancelled. This keeps
 /// the queue of a disabled controller from growing.
-pub(crate) async fn keep_work_queue_empty(
-    queue: Arc<UntypedQueue>,
+pub(crate) async fn keep_work_queue_empty<K: QueueKey>(
+    queue: Queue<K>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     while let Some(key) = cancel.run_until_cancelled(queue.next()).await {
@@ -143,16 +142,16 @@ pub(crate) async fn keep_work_queue_empty(
 
 /// Spawns a Tokio task that reconciles the object `key` by running the future `pass`. The task is
 /// added to the set `passes`.
-fn spawn_reconcile_task(
-    passes: &mut JoinSet<FinishedReconcile>,
+fn spawn_reconcile_task<K: QueueKey>(
+    passes: &mut JoinSet<FinishedReconcile<K>>,
     controller: &'static str,
-    key: AnyKey,
+    key: K,
     pass: PassFuture,
     metrics: &QueueMetrics,
 ) {
     // Record which controller is reconciling which object, so that the teaching mode "slow motion"
     // can show it. Also create a tracing span for the log, and a timer for the metrics.
-    let pass = with_task_local_reconcile_info(controller, key.clone(), pass);
+    let pass = with_task_local_reconcile_info(controller, Box::new(key.clone()), pass);
     let span = debug_span!("pass", controller, key = ?key);
     let timer = metrics.work_duration.start_timer();
 
@@ -170,10 +169,10 @@ fn spawn_reconcile_task(
 
 /// Tells the work queue that an object's reconciliation has ended. Queues the object again if the
 /// reconciliation failed, or if it asked to be repeated later.
-fn handle_finished_reconcile(
+fn handle_finished_reconcile<K: QueueKey>(
     controller: &str,
-    queue: &UntypedQueue,
-    finished_pass: FinishedReconcile,
+    queue: &Queue<K>,
+    finished_pass: FinishedReconcile<K>,
 ) {
     let FinishedReconcile { key, result } = finished_pass;
 

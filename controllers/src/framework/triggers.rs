@@ -20,10 +20,9 @@ use std::sync::Arc;
 
 use kube::Resource;
 
-use crate::framework::any_key::QueueKey;
 use crate::framework::cache::Cache;
 use crate::framework::meta::{self, Key};
-use crate::framework::queue::Queue;
+use crate::framework::queue::{Queue, QueueKey};
 
 impl<K: QueueKey> Queue<K> {
     /// Registers a trigger for `cache`. For each change, the trigger queues the keys that
@@ -136,7 +135,7 @@ mod tests {
     async fn take_queued_names(queue: &Queue<Key>) -> Vec<String> {
         let mut keys = Vec::new();
         while let Ok(key) = tokio::time::timeout(Duration::ZERO, queue.next()).await {
-            queue.finish_pass(&key);
+            queue.finish_reconcile(&key);
             keys.push(key.name);
         }
         keys

@@ -99,8 +99,7 @@ impl GarbageCollector {
     ) -> anyhow::Result<()> {
         let collect = async {
             if !collects {
-                return runner::keep_work_queue_empty(self.queue.untyped.clone(), cancel.clone())
-                    .await;
+                return runner::keep_work_queue_empty(self.queue.clone(), cancel.clone()).await;
             }
             cancel.run_until_cancelled(self.kinds.wait_until_listed()).await;
             runner::run(Arc::clone(&self), self.queue.clone(), cancel.clone()).await

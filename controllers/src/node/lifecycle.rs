@@ -462,7 +462,7 @@ mod tests {
         context.caches.nodes.apply(node_with_condition("Ready", "False"));
         let name = queue.next().await;
         controller.pass(&name).await.expect_err("the taints are refused");
-        queue.finish_pass(&name);
+        queue.finish_reconcile(&name);
         let next = tokio::time::timeout(
             context.config.node_monitor_grace.saturating_add(MAX_TIMER_LATENESS),
             queue.next(),

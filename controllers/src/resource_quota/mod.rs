@@ -270,7 +270,7 @@ mod tests {
         context.caches.resource_quotas.apply(quota);
         let key = queue.next().await;
         assert_eq!(controller.changes.take_kinds_to_count(&key), Ok(KindsToCount::All));
-        queue.finish_pass(&key);
+        queue.finish_reconcile(&key);
         let deleted = controller.deletion_callback(&queue);
         let queued = async || tokio::time::timeout(Duration::ZERO, queue.next()).await.is_ok();
         deleted("", "configmaps", "default");
