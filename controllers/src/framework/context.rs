@@ -206,9 +206,7 @@ macro_rules! caches {
 
             /// Waits until every cache has received its first complete list.
             pub(crate) async fn synced(&self) {
-                for cache in [$(&self.$cache.untyped),+] {
-                    cache.wait_until_synced().await;
-                }
+                $(self.$cache.wait_until_synced().await;)+
             }
         }
     };

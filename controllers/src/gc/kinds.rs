@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
 use kube::api::DynamicObject;
-use kube::core::PartialObjectMeta;
+use kube::core::{ObjectMeta, PartialObjectMeta};
 use kube::runtime::watcher::{self, Config, Event};
 use kube::{Api, Client, Resource};
 use parking_lot::Mutex;
@@ -30,7 +30,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use super::graph::{GroupKind, OwnerGraph, TrackedObject, Uid};
-use crate::framework::cache::{Cache, CacheOptions, RECONNECT_DELAYS, UntypedCache};
+use crate::framework::cache::{Cache, CacheOptions, RECONNECT_DELAYS};
 use crate::framework::context::Context;
 use crate::framework::discovery::{DiscoveredResources, ServedResource, discover_resources};
 use crate::framework::error::{Error, chain};
@@ -265,11 +265,7 @@ impl KindWatches {
             return None;
         }
         let cache = Cache::new(CacheOptions { strip: strip_metadata, ..CacheOptions::default() });
-        self.update_owner_graph_from_cache(
-            kind.clone(),
-            served.resource.plural.clone(),
-            &cache.untyped,
-        );
+        self.update_owner_graph_from_cache(kind.clone(), served.resource.plural.clone(), &cache);
         if served.has_group_and_plural("apiextensions.k8s.io", "customresourcedefinitions")
             || served.has_group_and_plural("apiregistration.k8s.io", "apiservices")
         {
@@ -318,17 +314,33 @@ impl KindWatches {
     ) {
         let kind = GroupKind { group: K::group(&()).into_owned(), kind: K::kind(&()).into_owned() };
         self.kinds_from_shared_caches.push(kind.clone());
-        self.update_owner_graph_from_cache(kind, K::plural(&()).into_owned(), &cache.untyped);
+        self.update_owner_graph_from_cache(kind, K::plural(&()).into_owned(), cache);
     }
 
-    fn update_owner_graph_from_cache(&self, kind: GroupKind, plural: String, cache: &UntypedCache) {
+    fn update_owner_graph_from_cache<K: Resource + Send + Sync + 'static>(
+        &self,
+        kind: GroupKind,
+        plural: String,
+        cache: &Cache<K>,
+    ) {
+        let update_graph = self.owner_graph_updater(kind, plural);
+        cache.subscribe(move |old, new| {
+            update_graph(old.map(|old| old.meta()), new.map(|new| new.meta()));
+        });
+    }
+
+    /// Returns a function that applies the change of an object of this `kind` to the graph. The
+    /// function receives the object's old and new metadata.
+    fn owner_graph_updater(
+        &self,
+        kind: GroupKind,
+        plural: String,
+    ) -> impl Fn(Option<&ObjectMeta>, Option<&ObjectMeta>) + Send + Sync + use<> {
         let graph = Arc::clone(&self.graph);
         let kind = Arc::new(kind);
         let deleted = Arc::clone(&self.deleted);
         let queue = self.queue.clone();
-        cache.subscribe(Box::new(move |old, new| {
-            let old = old.map(|old| old.metadata());
-            let new = new.map(|new| new.metadata());
+        move |old: Option<&ObjectMeta>, new: Option<&ObjectMeta>| {
             let mut graph = graph.lock();
             let mut needs_pass = Vec::new();
             // The old object is gone if it was deleted, or if a new object with another uid has
@@ -348,7 +360,7 @@ impl KindWatches {
                 deleted(&kind.group, &plural, meta::namespace(replaced));
             }
             needs_pass.into_iter().for_each(|uid| queue.add(uid));
-        }));
+        }
     }
 }
 

@@ -14,27 +14,29 @@
 //! When the watch has to list the objects again, the subscribers receive the differences between
 //! the cache and the new list. They therefore never miss a deletion.
 //!
-//! The module `untyped` implements these features once for all kinds. This file only converts the
-//! objects to and from their Rust type.
+//! The module `catalog` has the maps that find the objects.
 
-mod untyped;
+mod catalog;
 
-use std::any::Any;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
+use kube::core::ObjectMeta;
 use kube::runtime::watcher::{self, Event};
 use kube::{Client, Resource};
+use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
-use skiff_client::{Api, Delays, Reflector, warnings};
+use skiff_client::{Api, Change, Delays, Reflector, warnings};
+use tokio::sync::SetOnce;
 use tokio_util::sync::CancellationToken;
+use tracing::debug;
 
-pub(crate) use self::untyped::UntypedCache;
-use self::untyped::{AnyObject, Subscriber};
-use crate::framework::meta::Key;
+use self::catalog::{Catalog, Slot};
+use crate::framework::meta::{self, Key};
 
 /// The back-off between attempts to reconnect a watch. The delays are short, because the API server
 /// is in the same process or only one network hop away.
@@ -44,18 +46,42 @@ pub(crate) const RECONNECT_DELAYS: Delays =
 /// The stream of events and errors that a watch produces.
 type EventStream<K> = BoxStream<'static, watcher::Result<Event<K>>>;
 
+/// A function that is called for each change, with the old and the new object. The old object is
+/// `None` for a creation, and the new object is `None` for a deletion.
+type Subscriber<K> = Box<dyn Fn(Option<&Arc<K>>, Option<&Arc<K>>) + Send + Sync>;
+
 /// A local copy of the objects of one kind. A clone refers to the same objects.
 pub(crate) struct Cache<K> {
-    /// The implementation of the cache, which does not depend on the type of the objects.
-    pub(crate) untyped: Arc<UntypedCache>,
-    /// The function that removes unused fields from an object before the object is stored.
-    strip: fn(&mut K),
+    shared: Arc<SharedCache<K>>,
 }
 
 impl<K> Clone for Cache<K> {
     fn clone(&self) -> Self {
-        Self { untyped: Arc::clone(&self.untyped), strip: self.strip }
+        Self { shared: Arc::clone(&self.shared) }
     }
+}
+
+/// The data that all clones of a [`Cache`] share.
+struct SharedCache<K> {
+    state: RwLock<CacheState<K>>,
+    /// The function that removes unused fields from an object before the object is stored.
+    strip: fn(&mut K),
+    /// The functions to call for each change. They are called after the lock on `state` has been
+    /// released, so that they can read the cache.
+    subscribers: RwLock<Vec<Subscriber<K>>>,
+    /// Is set when the cache has received its first complete list.
+    synced: SetOnce<()>,
+}
+
+/// The content of a cache. One lock protects all fields, so that they always agree.
+struct CacheState<K> {
+    /// The object in each slot. A free slot is `None`.
+    objects: Vec<Option<Arc<K>>>,
+    catalog: Catalog,
+    /// The function that returns an object's index keys.
+    index_keys_of: fn(&K) -> Vec<String>,
+    /// The newest revision that the cache has seen.
+    revision: u64,
 }
 
 /// The options of a cache: which fields of an object it removes, and how it indexes the object.
@@ -74,15 +100,23 @@ impl<K> Default for CacheOptions<K> {
     }
 }
 
-impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
+impl<K: Resource + Send + Sync + 'static> Cache<K> {
     /// Creates an empty cache. The cache is filled while the future from [`Self::run`] is running.
     pub(crate) fn new(options: CacheOptions<K>) -> Self {
         let CacheOptions { strip, index } = options;
-        let untyped = UntypedCache::new(Box::new(move |object| {
-            let typed_object = downcast_object::<K>(Arc::clone(object));
-            index(&typed_object)
-        }));
-        Self { untyped, strip }
+        let state = CacheState {
+            objects: Vec::new(),
+            catalog: Catalog::default(),
+            index_keys_of: index,
+            revision: 0,
+        };
+        let shared = SharedCache {
+            state: RwLock::new(state),
+            strip,
+            subscribers: RwLock::default(),
+            synced: SetOnce::new(),
+        };
+        Self { shared: Arc::new(shared) }
     }
 
     /// Registers `subscriber`, which is called with the old and the new object for every change.
@@ -93,33 +127,25 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         &self,
         subscriber: impl Fn(Option<&Arc<K>>, Option<&Arc<K>>) + Send + Sync + 'static,
     ) {
-        self.subscribe_boxed(Box::new(subscriber));
-    }
-
-    /// Does the work of [`Self::subscribe`]. The subscriber is boxed, so that this method is
-    /// compiled once for each kind and not once for each subscriber.
-    fn subscribe_boxed(&self, subscriber: Subscriber<K>) {
-        self.untyped.subscribe(Box::new(move |old, new| {
-            let old = old.cloned().map(downcast_object::<K>);
-            let new = new.cloned().map(downcast_object::<K>);
-            subscriber(old.as_ref(), new.as_ref());
-        }));
+        self.shared.subscribers.write().push(Box::new(subscriber));
     }
 
     /// Returns the cached object that has the namespace and name in `key`, or `None` if there is no
     /// such object.
     pub(crate) fn get(&self, key: &Key) -> Option<Arc<K>> {
-        self.untyped.get(key).map(downcast_object)
+        self.shared.state.read().get(key).cloned()
     }
 
     /// Returns all cached objects, in the order of their keys.
     pub(crate) fn all(&self) -> Vec<Arc<K>> {
-        downcast_objects(self.untyped.all())
+        let state = self.shared.state.read();
+        state.objects_in(state.catalog.all())
     }
 
     /// Returns the cached objects in `namespace`, in the order of their names.
     pub(crate) fn in_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
-        downcast_objects(self.untyped.in_namespace(namespace))
+        let state = self.shared.state.read();
+        state.objects_in(state.catalog.in_namespace(namespace))
     }
 
     /// Returns the objects that the cache's index stores under the string `index_key`.
@@ -131,23 +157,24 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     /// any of them. All lookups happen under one lock. The result therefore cannot miss an object
     /// that moves from one of these strings to another.
     pub(crate) fn find_by_index_keys(&self, index_keys: &[&str]) -> Vec<Arc<K>> {
-        downcast_objects(self.untyped.find_by_index_keys(index_keys))
+        let state = self.shared.state.read();
+        state.objects_in(state.catalog.find_by_index_keys(index_keys))
     }
 
     /// Returns the newest revision that the cache has seen. The cache shows every change up to this
     /// revision.
     pub(crate) fn revision(&self) -> u64 {
-        self.untyped.revision()
+        self.shared.state.read().revision
     }
 
     /// Returns whether the cache has received its first complete list.
     pub(crate) fn is_synced(&self) -> bool {
-        self.untyped.is_synced()
+        self.shared.synced.initialized()
     }
 
     /// Waits until the cache has received its first complete list.
     pub(crate) async fn wait_until_synced(&self) {
-        self.untyped.wait_until_synced().await;
+        self.shared.synced.wait().await;
     }
 
     /// Returns a future that watches the objects in all namespaces and keeps the cache up to date,
@@ -174,55 +201,168 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         events: EventStream<K>,
         cancel: CancellationToken,
     ) -> BoxFuture<'static, ()> {
-        let Self { untyped, strip } = self;
-        let untyped_events = events.map_ok(move |event| match event {
-            Event::Apply(object) => Event::Apply(strip_unused_fields_and_erase_type(object, strip)),
-            Event::Delete(object) => {
-                Event::Delete(strip_unused_fields_and_erase_type(object, strip))
-            }
-            Event::InitApply(object) => {
-                Event::InitApply(strip_unused_fields_and_erase_type(object, strip))
-            }
+        let strip = self.shared.strip;
+        let events = events.map_ok(move |event| match event {
+            Event::Apply(object) => Event::Apply(strip_unused_fields(object, strip)),
+            Event::Delete(object) => Event::Delete(strip_unused_fields(object, strip)),
+            Event::InitApply(object) => Event::InitApply(strip_unused_fields(object, strip)),
             Event::Init => Event::Init,
             Event::InitDone => Event::InitDone,
         });
-        feed_untyped_cache(untyped, kind, untyped_events.boxed(), cancel)
+
+        // The reflector first lists all objects, and then watches them. With `whole_lists`, it
+        // delivers the listed objects only if the whole list request has succeeded.
+        let reflector = Reflector::over(kind, events.boxed())
+            .list_delays(RECONNECT_DELAYS)
+            .logging(warnings!())
+            .keyed(|object: &Arc<K>| Key::of(object.meta()))
+            .whole_lists();
+        Box::pin(self.apply_changes_from(kind.to_owned(), reflector, cancel))
+    }
+
+    /// Applies each change that `reflector` reports to the cache, until `cancel` is cancelled.
+    async fn apply_changes_from(
+        self,
+        kind: String,
+        mut reflector: Reflector<Arc<K>, Key>,
+        cancel: CancellationToken,
+    ) {
+        let mut listed_objects = Vec::new();
+        while let Some(change) = cancel.run_until_cancelled(reflector.next()).await {
+            match change {
+                // Collect the objects of a list, and store all of them when the list is complete.
+                Change::Listing => {}
+                Change::Put(object) if reflector.is_listing() => listed_objects.push(object),
+                Change::Listed(keys) => {
+                    self.replace_with_list(std::mem::take(&mut listed_objects), &keys);
+                    finish_list(&self.shared.synced, &kind, keys.len());
+                }
+
+                // No list request is running, so these changes come from the watch. Apply each of
+                // them at once.
+                Change::Put(object) => self.apply_put(&object),
+                Change::Delete(object) => self.apply_deletion(object.meta()),
+            }
+        }
+    }
+
+    /// Stores a new or changed object, and notifies the subscribers.
+    fn apply_put(&self, object: &Arc<K>) {
+        let old = self.shared.state.write().insert(object);
+        self.notify_subscribers(old.as_ref(), Some(object));
+    }
+
+    /// Removes a deleted object, and notifies the subscribers if the object was in the cache.
+    fn apply_deletion(&self, deleted: &ObjectMeta) {
+        let mut state = self.shared.state.write();
+        state.revision = state.revision.max(meta::revision(deleted));
+        let old = state.remove(&Key::of(deleted));
+        drop(state);
+
+        if let Some(old) = old {
+            self.notify_subscribers(Some(&old), None);
+        }
+    }
+
+    /// Replaces the content of the cache with a complete list of objects, and notifies the
+    /// subscribers of the differences.
+    ///
+    /// Controllers keep reading the cache in the meantime. They assume that the cache contains
+    /// every change up to the newest revision that it has seen. With only a part of the list
+    /// stored, that would be false: a new object could already be stored while an older change is
+    /// still missing. So the whole list is stored under one lock.
+    fn replace_with_list(&self, listed_objects: Vec<Arc<K>>, listed_keys: &BTreeSet<Key>) {
+        let mut state = self.shared.state.write();
+        let mut changes = Vec::new();
+
+        // Store the listed objects that are new or have changed.
+        for object in listed_objects {
+            if !state.contains_same_revision(object.meta()) {
+                let old = state.insert(&object);
+                changes.push((old, Some(object)));
+            }
+        }
+
+        // A cached object that is missing from the list has been deleted.
+        let deleted_keys = state.catalog.unlisted_keys(listed_keys);
+        for key in &deleted_keys {
+            changes.push((state.remove(key), None));
+        }
+
+        // Release the lock first, because the subscribers may read the cache.
+        drop(state);
+        for (old, new) in &changes {
+            self.notify_subscribers(old.as_ref(), new.as_ref());
+        }
+    }
+
+    fn notify_subscribers(&self, old: Option<&Arc<K>>, new: Option<&Arc<K>>) {
+        for subscriber in self.shared.subscribers.read().iter() {
+            subscriber(old, new);
+        }
     }
 }
 
-/// Runs a reflector that applies `events` to `cache`. This function is not generic, so it is
-/// compiled only once.
-fn feed_untyped_cache(
-    cache: Arc<UntypedCache>,
-    kind: &str,
-    events: EventStream<AnyObject>,
-    cancel: CancellationToken,
-) -> BoxFuture<'static, ()> {
-    let reflector =
-        Reflector::over(kind, events).list_delays(RECONNECT_DELAYS).logging(warnings!());
-    let kind = kind.to_owned();
-    Box::pin(async move { cache.apply_changes_from(&kind, reflector, cancel).await })
+impl<K: Resource> CacheState<K> {
+    fn get(&self, key: &Key) -> Option<&Arc<K>> {
+        self.objects[self.catalog.get(key)?].as_ref()
+    }
+
+    fn objects_in(&self, slots: Vec<Slot>) -> Vec<Arc<K>> {
+        let mut objects = Vec::with_capacity(slots.len());
+        for slot in slots {
+            objects.push(self.objects[slot].clone().expect("the catalog returns no free slot"));
+        }
+        objects
+    }
+
+    /// Returns whether the cache already contains this object with the same `resourceVersion`.
+    fn contains_same_revision(&self, metadata: &ObjectMeta) -> bool {
+        let cached = self.get(&Key::of(metadata));
+        cached.is_some_and(|cached| cached.meta().resource_version == metadata.resource_version)
+    }
+
+    /// Stores and indexes an object. Returns the object that it replaces, if there is such an
+    /// object.
+    fn insert(&mut self, object: &Arc<K>) -> Option<Arc<K>> {
+        self.revision = self.revision.max(meta::revision(object.meta()));
+
+        let key = Key::of(object.meta());
+        let old_index_keys = match self.get(&key) {
+            Some(old) => (self.index_keys_of)(old),
+            None => Vec::new(),
+        };
+        let new_index_keys = (self.index_keys_of)(object);
+        let slot = self.catalog.insert(key, &old_index_keys, new_index_keys);
+
+        if slot == self.objects.len() {
+            self.objects.push(None);
+        }
+        self.objects[slot].replace(Arc::clone(object))
+    }
+
+    /// Removes an object from the cache and the index. Returns the object if it was in the cache.
+    fn remove(&mut self, key: &Key) -> Option<Arc<K>> {
+        let slot = self.catalog.get(key)?;
+        let old = self.objects[slot].take()?;
+        let index_keys = (self.index_keys_of)(&old);
+        self.catalog.remove(key, &index_keys);
+        Some(old)
+    }
 }
 
-/// Removes the unused fields from an object and hides its type, so that the untyped cache can store
-/// the object.
-fn strip_unused_fields_and_erase_type<K: Resource + Send + Sync + 'static>(
-    mut object: K,
-    strip: fn(&mut K),
-) -> AnyObject {
+/// Prepares an object for the cache, by removing the fields that no controller reads.
+fn strip_unused_fields<K: Resource>(mut object: K, strip: fn(&mut K)) -> Arc<K> {
     object.meta_mut().managed_fields = None;
     strip(&mut object);
     Arc::new(object)
 }
 
-/// Converts an object from the untyped cache back to its Rust type. Panics if the type is not `K`.
-fn downcast_object<K: Any + Send + Sync>(object: AnyObject) -> Arc<K> {
-    let object: Arc<dyn Any + Send + Sync> = object;
-    object.downcast().expect("all objects in a cache must have the same type")
-}
-
-fn downcast_objects<K: Any + Send + Sync>(objects: Vec<AnyObject>) -> Vec<Arc<K>> {
-    objects.into_iter().map(downcast_object).collect()
+/// Reports that a cache has stored a complete list of `objects`.
+fn finish_list(synced: &SetOnce<()>, kind: &str, objects: usize) {
+    // An error means that an earlier list has already set the value.
+    let _ = synced.set(());
+    debug!(kind, objects, "the cache has stored a complete list of objects");
 }
 
 #[cfg(test)]
@@ -230,20 +370,18 @@ mod tests {
 
     use futures::{FutureExt, StreamExt};
     use k8s_openapi::api::core::v1::ConfigMap;
-    use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::framework::meta;
 
     /// The tests of all controllers use these methods to change a cache without a watch.
     impl<K: Resource + Send + Sync + 'static> Cache<K> {
         pub(crate) fn apply(&self, object: K) {
-            self.untyped.apply(&strip_unused_fields_and_erase_type(object, self.strip));
+            self.apply_put(&strip_unused_fields(object, self.shared.strip));
         }
 
         pub(crate) fn remove(&self, object: &K) {
-            self.untyped.remove(object.meta());
+            self.apply_deletion(object.meta());
         }
     }
 
@@ -294,6 +432,20 @@ mod tests {
         assert!(cache.find_by_index_key("blue").is_empty());
         assert_eq!(names(&cache.in_namespace("b")), ["two"]);
         assert_eq!(cache.revision(), 4);
+    }
+
+    #[test]
+    fn a_new_object_does_not_inherit_the_index_keys_of_a_removed_object() {
+        let cache = cache_indexed_by_color();
+        cache.apply(config_map("a", "one", 1, "red"));
+        cache.apply(config_map("a", "two", 2, "red"));
+        cache.remove(&config_map("a", "one", 3, "red"));
+        cache.apply(config_map("a", "three", 4, "blue"));
+        cache.apply(config_map("a", "four", 5, "blue"));
+        assert_eq!(names(&cache.all()), ["four", "three", "two"]);
+        assert_eq!(names(&cache.find_by_index_key("red")), ["two"]);
+        assert_eq!(names(&cache.find_by_index_key("blue")), ["four", "three"]);
+        assert_eq!(cache.get(&Key::new("a", "one")), None);
     }
 
     #[test]
