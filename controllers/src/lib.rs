@@ -6,7 +6,8 @@
 //! runs because an object changed, or because a timer that an earlier pass set has expired.
 //!
 //! Begin reading with `workloads::replicaset`. `framework` has the caches, the work queue
-//! and the loop around passes.
+//! and the loop around passes. [`snapshot`] is no controller: backups, exports and clones use it to
+//! copy volumes.
 //!
 //! # Adding a controller
 //!
@@ -51,6 +52,7 @@ mod without;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use kube::Client;
 use skiff_util::ip::Cidrs;
 
 pub use self::additions::gateway::authority::public_names::can_be_public;
@@ -59,12 +61,12 @@ pub use self::election::{Election, Holder};
 pub use self::endpoints::MasterDns;
 pub use self::framework::countdown::Watched;
 pub use self::framework::current_pass::current_pass;
-pub use self::supervisor::{Options, run, run_with, run_with_tokens};
+pub use self::supervisor::run;
 pub use self::token_secrets::IssueToken;
-pub use self::without::Without;
+pub use self::without::{UnknownComponent, Without};
 
 /// Configuration of the controllers.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Config {
     /// CIDR of the pod network. Default `10.244.0.0/16`.
     pub cluster_cidr: Cidrs,
@@ -79,6 +81,23 @@ pub struct Config {
     /// Time without a heartbeat after which a node counts as unreachable.
     /// Default 40 s.
     pub node_monitor_grace: Duration,
+    /// The controllers that are disabled with `--without`. Default: none.
+    pub without: Without,
+    /// The function that signs the tokens for ServiceAccount token Secrets. If it is `None` (the
+    /// default), these Secrets are not changed.
+    pub issue_token: Option<IssueToken>,
+    /// The DNS server for the pods that run on nodes with Kubernetes' kubelet. If it is `None` (the
+    /// default), the Service `kube-dns` gets no endpoint.
+    pub dns: Option<MasterDns>,
+    /// Records how long this master has been watching each object, also before it became the
+    /// leader. When this master becomes the leader, the timeouts for lost nodes can therefore
+    /// continue instead of starting again. By default, they start again.
+    pub watched: Watched,
+    /// A client whose requests bypass admission webhooks. After a restore from a backup, pods
+    /// cannot use a volume until a controller has unblocked it. That controller uses this client,
+    /// because a webhook's own pod may be waiting for such a volume. By default, it uses the same
+    /// client as the other controllers.
+    pub unreviewed_client: Option<Client>,
 }
 
 impl Default for Config {
@@ -89,6 +108,11 @@ impl Default for Config {
             ca_pem: String::new(),
             terminated_pods_kept: 12_500,
             node_monitor_grace: Duration::from_secs(40),
+            without: Without::default(),
+            issue_token: None,
+            dns: None,
+            watched: Watched::default(),
+            unreviewed_client: None,
         }
     }
 }

@@ -21,11 +21,10 @@ use crate::additions::mesh::MeshController;
 use crate::additions::mesh_policies::MeshPolicyController;
 use crate::endpoints::{
     EndpointSliceController, EndpointSliceMirroringController, KubeletDnsController,
-    LegacyEndpointsController, MasterDns,
+    LegacyEndpointsController,
 };
 use crate::expiry::ExpiryController;
 use crate::framework::context::{Caches, Context};
-use crate::framework::countdown::Watched;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{self, Controller};
 use crate::gc::GarbageCollector;
@@ -33,7 +32,7 @@ use crate::namespace::{NamespaceController, NamespaceDefaultsController};
 use crate::node::{NodeIpamController, NodeLifecycleController, TaintEvictionController};
 use crate::podgc::PodCollector;
 use crate::resource_quota::{self, ResourceQuotaController};
-use crate::token_secrets::{IssueToken, TokenSecrets};
+use crate::token_secrets::TokenSecrets;
 use crate::volume::{
     AttachDetachController, ClaimProtectionController, EphemeralVolumeController, VolumeBinder,
     VolumeProtectionController, report_resizes_that_skiff_cannot_do,
@@ -48,57 +47,13 @@ use crate::workloads::job::Jobs;
 use crate::workloads::replicaset::ReplicaSetController;
 use crate::workloads::statefulset::StatefulSets;
 
-/// The options that select which controllers run.
-#[derive(Clone, Default)]
-#[non_exhaustive]
-pub struct Options {
-    /// The function that signs the tokens for ServiceAccount token Secrets. If it is `None`, these
-    /// Secrets are not changed.
-    pub issue: Option<IssueToken>,
-    /// The DNS server for the pods that run on nodes with Kubernetes' kubelet. If it is `None`, the
-    /// Service `kube-dns` gets no endpoint.
-    pub dns: Option<MasterDns>,
-    /// The controllers that are disabled with `--without`.
-    pub without: Without,
-    /// Records how long this master has been watching each object, also before it became the
-    /// leader. When this master becomes the leader, the timeouts for lost nodes can therefore
-    /// continue instead of starting again.
-    pub watched: Watched,
-    /// A client whose requests bypass admission webhooks. After a restore from a backup, pods
-    /// cannot use a volume until a controller has unblocked it. That controller uses this client,
-    /// because a webhook's own pod may be waiting for such a volume.
-    pub unreviewed: Option<Client>,
-}
-
-/// Runs the controllers with the default [`Options`] until `cancel` is cancelled. Unlike
-/// [`run_with_tokens`], this function cannot sign tokens, so it does not change ServiceAccount
-/// token Secrets.
-pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> anyhow::Result<()> {
-    run_with_tokens(client, config, None, cancel).await
-}
-
-/// Like [`run_with`], but with the default for every option except [`Options::issue`].
-pub async fn run_with_tokens(
-    client: Client,
-    config: Config,
-    issue: Option<IssueToken>,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
-    run_with(client, config, Options { issue, ..Options::default() }, cancel).await
-}
-
 /// Runs the controllers until `cancel` is cancelled. Call this function on the master that leads
 /// the store, and cancel it when another master becomes the leader. Two sets of controllers would
 /// break nothing, because every write is conditional, but they would do the work twice.
 ///
 /// If a controller exits without being cancelled, all controllers stop and an error is returned. A
 /// pass that panics is retried. After any other panic, all controllers start again with new caches.
-pub async fn run_with(
-    client: Client,
-    config: Config,
-    options: Options,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
+pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> anyhow::Result<()> {
     let mask = config.node_cidr_mask;
     if let Some(cluster) = config.cluster_cidr.get(skiff_util::ip::Family::V4)
         && (mask < cluster.prefix_len() || mask > 30)
@@ -107,8 +62,7 @@ pub async fn run_with(
     }
     let mut backoff = Backoff::default();
     loop {
-        let all_controllers =
-            start_and_supervise(client.clone(), config.clone(), options.clone(), &cancel);
+        let all_controllers = start_and_supervise(client.clone(), config.clone(), &cancel);
         if let Ok(result) =
             guard(Work::Controller, || "all controllers".into(), all_controllers).await
         {
@@ -126,7 +80,6 @@ pub async fn run_with(
 async fn start_and_supervise(
     client: Client,
     config: Config,
-    options: Options,
     cancel: &CancellationToken,
 ) -> anyhow::Result<()> {
     // When one task fails, cancelling this child token stops all other tasks. Cancelling the
@@ -137,12 +90,11 @@ async fn start_and_supervise(
     let (recorder, write_events) = Recorder::new(client.clone(), recording);
     let caches = Arc::new(Caches::new());
     let config = Arc::new(config);
-    let watched = options.watched.clone();
-    let context = Context { client, caches, events: recorder, config, watched };
+    let context = Context { client, caches, events: recorder, config };
 
     // The controllers subscribe to the caches before the caches start, so that no change is missed.
     // Passes start only after the caches are filled, so that no pass acts on incomplete state.
-    let controllers = all_controllers(&context, options, &cancel);
+    let controllers = all_controllers(&context, &cancel);
     let mut tasks = JoinSet::new();
     let sending = cancel.clone().run_until_cancelled_owned(write_events);
     let name = || "events of controllers".to_owned();
@@ -210,13 +162,10 @@ fn named_task(
 
 /// Creates all controllers, subscribes them to the object caches, and returns one task for each
 /// controller. A new controller must be added to the list `controllers` in this function.
-fn all_controllers(
-    context: &Context,
-    options: Options,
-    cancel: &CancellationToken,
-) -> Vec<ControllerTask> {
-    let Options { issue, dns, without, unreviewed, .. } = options;
-    let client = unreviewed.unwrap_or_else(|| context.client.clone());
+fn all_controllers(context: &Context, cancel: &CancellationToken) -> Vec<ControllerTask> {
+    let Config { issue_token, dns, without, unreviewed_client, .. } =
+        Config::clone(&context.config);
+    let client = unreviewed_client.unwrap_or_else(|| context.client.clone());
     let builder = TaskBuilder { without: &without, cancel };
     let caches = &context.caches;
     let quotas = ResourceQuotaController::new(context);
@@ -273,8 +222,9 @@ fn all_controllers(
         builder.controller_task(ExpiryController::new(context, &caches.bootstrap_tokens)),
         builder.controller_task(ExpiryController::new(context, &caches.signing_requests)),
     ];
-    controllers
-        .extend(issue.map(|issue| builder.controller_task(TokenSecrets::new(context, issue))));
+    controllers.extend(
+        issue_token.map(|issue| builder.controller_task(TokenSecrets::new(context, issue))),
+    );
     let istio = TranslatedKinds::new();
     controllers.push(builder.controller_task(MeshController::new(context, istio.clone())));
     let policies = MeshPolicyController::new(context, istio);
@@ -290,13 +240,12 @@ fn all_controllers(
         .extend(dns.map(|dns| builder.controller_task(KubeletDnsController::new(context, dns))));
     // The volume binder always runs. An external controller may take over the binding, but only
     // Skiff can provision the volumes of Skiff's StorageClasses.
-    let (binder, queue) = VolumeBinder::new(context, !without.controller(VolumeBinder::NAME));
+    let (binder, queue) = VolumeBinder::new(context);
     controllers.push(named_task(VolumeBinder::NAME, runner::run(binder, queue, cancel.clone())));
     // The garbage collector has its own start function, because it must first watch all other
     // kinds.
     let collector = Arc::new(GarbageCollector::new(context, deleted));
-    let collects = !without.controller(GarbageCollector::NAME);
-    controllers.push(named_task("garbage collector", collector.run(collects, cancel.clone())));
+    controllers.push(named_task("garbage collector", collector.run(cancel.clone())));
     controllers
 }
 

@@ -62,7 +62,7 @@ pub(crate) fn fake_server<const N: usize>(codes: [u16; N]) -> (Client, ReceivedR
 pub(crate) fn context(client: Client) -> Context {
     let caches = Arc::new(Caches::new());
     let config = Arc::new(Config::default());
-    Context { client, caches, events: Recorder::silent(), config, watched: Default::default() }
+    Context { client, caches, events: Recorder::silent(), config }
 }
 
 /// Records in the cache that the cluster was upgraded from Skiff 0.1.0 at `time`.

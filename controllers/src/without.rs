@@ -70,6 +70,17 @@ const OTHER_CONTROLLERS: &[NameAndAliases] = &[
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Without(BTreeSet<&'static str>);
 
+/// The error for a name that `--without` does not know.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{name:?} is not a part that can be left out; use {SCHEDULER}, {CONTROLLERS}, {NONE}, \
+     or the names of single controllers: {}",
+    all_controller_names()
+)]
+pub struct UnknownComponent {
+    name: String,
+}
+
 impl Without {
     /// Returns true if the scheduler is disabled.
     pub fn scheduler(&self) -> bool {
@@ -101,9 +112,9 @@ impl FromIterator<Self> for Without {
 }
 
 impl FromStr for Without {
-    type Err = String;
+    type Err = UnknownComponent;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, UnknownComponent> {
         let mut parts = BTreeSet::new();
         for word in text.split(',').map(str::trim) {
             parts.insert(match word {
@@ -111,7 +122,7 @@ impl FromStr for Without {
                 SCHEDULER | "kube-scheduler" => SCHEDULER,
                 CONTROLLERS | "kube-controller-manager" => CONTROLLERS,
                 name => canonical_controller_name(name)
-                    .ok_or_else(|| unknown_component_message(name))?,
+                    .ok_or_else(|| UnknownComponent { name: name.to_owned() })?,
             });
         }
         Ok(Self(parts))
@@ -144,15 +155,9 @@ fn find_controller_name(table: &[NameAndAliases], given: &str) -> Option<&'stati
     entry.map(|names| names.0)
 }
 
-fn unknown_component_message(name: &str) -> String {
-    let known = Vec::from_iter(
-        DEFAULT_MANAGER_CONTROLLERS.iter().chain(OTHER_CONTROLLERS).map(|names| names.0),
-    )
-    .join(", ");
-    format!(
-        "{name:?} is not a part that can be left out; use {SCHEDULER}, {CONTROLLERS}, {NONE}, \
-         or the names of single controllers: {known}"
-    )
+fn all_controller_names() -> String {
+    let controllers = DEFAULT_MANAGER_CONTROLLERS.iter().chain(OTHER_CONTROLLERS);
+    Vec::from_iter(controllers.map(|names| names.0)).join(", ")
 }
 
 #[cfg(test)]
@@ -171,7 +176,8 @@ mod tests {
             assert_eq!(text.parse::<Without>().unwrap().to_string(), expected);
         }
         for text in ["schedular", "job,*", "-job", "controller"] {
-            assert!(text.parse::<Without>().unwrap_err().contains("cronjob, daemonset"), "{text}");
+            let message = text.parse::<Without>().unwrap_err().to_string();
+            assert!(message.contains("cronjob, daemonset"), "{text}");
         }
     }
 

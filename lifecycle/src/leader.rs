@@ -14,7 +14,7 @@ use skiff_api::cluster_settings::ClusterSettings;
 use skiff_apiserver::ApiServer;
 use skiff_apiserver::authn::secret_token;
 use skiff_apiserver::user::UserInfo;
-use skiff_controllers::{Election, Holder, MasterDns, Options, Watched, Without};
+use skiff_controllers::{Election, Holder, IssueToken, MasterDns, Watched, Without};
 use skiff_proxy::dns::answer::Zone;
 use skiff_proxy::master_dns;
 use skiff_store::{Leadership, Revision, Store};
@@ -30,7 +30,7 @@ pub struct Leader {
     pub info: ClusterSettings,
     /// This master's store.
     pub store: Store,
-    /// The controllers' settings.
+    /// The controllers' settings. In each term, the leader adds those that depend on this master.
     pub config: skiff_controllers::Config,
     /// This master's address.
     pub address: IpAddr,
@@ -118,24 +118,28 @@ impl Leader {
         cancel: CancellationToken,
     ) -> anyhow::Result<()> {
         let pki = Arc::clone(self.api.pki());
-        let mut options = Options::default();
-        options.issue =
-            Some(Arc::new(move |account, secret| Ok(secret_token::issue(&pki, account, secret)?)));
-        options.dns = Some(dns);
+        let issue_token: IssueToken =
+            Arc::new(move |account, secret| Ok(secret_token::issue(&pki, account, secret)?));
         // The controllers measure the age of a node's last heartbeat. Limit that age to the time
         // since this master became ready. The node of a `skiff up` cannot send heartbeats before
         // then.
         let ages = self.store.ages();
         let longest = self.ready_at.elapsed();
-        options.watched = Watched::new(move |revision| ages.of(Revision(revision)).min(longest));
-        options.without = match holder {
+        let watched = Watched::new(move |revision| ages.of(Revision(revision)).min(longest));
+        let without = match holder {
             Holder::Skiff => self.without.clone(),
             Holder::Other(_) | Holder::Nobody => self.without.and_manager(),
         };
         let user = system_user("kube-controller-manager").in_term(term);
-        options.unreviewed = Some(self.api.unreviewed_client(user.clone()));
-        let client = self.api.client(user);
-        skiff_controllers::run_with(client, self.config.clone(), options, cancel).await
+        let config = skiff_controllers::Config {
+            without,
+            issue_token: Some(issue_token),
+            dns: Some(dns),
+            watched,
+            unreviewed_client: Some(self.api.unreviewed_client(user.clone())),
+            ..self.config.clone()
+        };
+        skiff_controllers::run(self.api.client(user), config, cancel).await
     }
 
     /// Runs the scheduler if Skiff holds the scheduler's Lease. Otherwise this only lets

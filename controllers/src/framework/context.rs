@@ -41,7 +41,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Config;
 use crate::framework::cache::{Cache, CacheOptions};
-use crate::framework::countdown::Watched;
 use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
 use crate::framework::events::{Recorder, Severity};
 use crate::framework::meta::{self, Key};
@@ -58,9 +57,6 @@ pub(crate) struct Context {
     pub(crate) events: Recorder,
     /// The configuration with which the controllers were started.
     pub(crate) config: Arc<Config>,
-    /// A master watches the cluster even before it becomes the leader and starts its controllers.
-    /// This field tells how long the master had known a given version of an object at that start.
-    pub(crate) watched: Watched,
 }
 
 impl Context {

@@ -90,15 +90,11 @@ impl GarbageCollector {
         Self { context: context.clone(), graph, queue, kinds, slow_lookups }
     }
 
-    /// Runs the garbage collector until `cancel` is cancelled. If `collects` is false, it deletes
+    /// Runs the garbage collector until `cancel` is cancelled. If it is disabled, it deletes
     /// nothing, and only reports deletions to other controllers.
-    pub(crate) async fn run(
-        self: Arc<Self>,
-        collects: bool,
-        cancel: CancellationToken,
-    ) -> anyhow::Result<()> {
+    pub(crate) async fn run(self: Arc<Self>, cancel: CancellationToken) -> anyhow::Result<()> {
         let collect = async {
-            if !collects {
+            if self.context.config.without.controller(Self::NAME) {
                 return runner::keep_work_queue_empty(self.queue.clone(), cancel.clone()).await;
             }
             cancel.run_until_cancelled(self.kinds.wait_until_listed()).await;

@@ -119,7 +119,7 @@ impl Controller for TaintEvictionController {
         let limits =
             plan_toleration_time_limits(&taints, pod.as_deref().map_or(&[], pod_tolerations));
         if let Some((pod, node)) = pod.zip(node.as_ref()).filter(|_| !limits.is_empty()) {
-            let unchanged = |object| self.context.watched.time_unchanged(object);
+            let unchanged = |object| self.context.config.watched.time_unchanged(object);
             let watched = unchanged(&pod.metadata).min(unchanged(&node.metadata));
             let uid = meta::uid(&pod.metadata);
             if let Some(wait) =
@@ -241,7 +241,7 @@ mod tests {
         for (pod_revision, node_revision, seconds) in [(1, 2, 5), (2, 1, 5), (1, 3, 20)] {
             let mut context = testing::context(testing::fake_server([200]).0);
             let age = |revision| Duration::from_secs([0, 900, 15, 0][revision as usize]);
-            context.watched = crate::Watched::new(age);
+            Arc::make_mut(&mut context.config).watched = crate::Watched::new(age);
             let (controller, _queue) = TaintEvictionController::new(&context);
             let mut pod = testing::ready_pod("p", Timestamp::UNIX_EPOCH);
             pod.spec.as_mut().unwrap().tolerations = Some(vec![exists_toleration("a", Some(20))]);

@@ -89,7 +89,7 @@ impl NodeLifecycleController {
         let heartbeats = Arc::clone(&controller.heartbeats);
         let zones = Arc::clone(&controller.zones);
         let grace = context.config.node_monitor_grace;
-        let watched = context.watched.clone();
+        let watched = context.config.watched.clone();
         let max_silence = grace.saturating_sub(MIN_GRACE_AFTER_ELECTION.max(grace.div_f32(4.0)));
         let silence = move |object: &ObjectMeta| watched.time_unchanged(object).min(max_silence);
         let node_silence = silence.clone();
@@ -347,7 +347,7 @@ mod tests {
             [(900, 25, 15), (25, 900, 15), (900, 900, 10), (900, 0, 40)]
         {
             let mut context = crate::testing::context(crate::testing::fake_server([200]).0);
-            context.watched = crate::Watched::new(Duration::from_secs);
+            Arc::make_mut(&mut context.config).watched = crate::Watched::new(Duration::from_secs);
             let (controller, _queue) = NodeLifecycleController::new(&context);
             let mut node = crate::testing::node(Vec::new());
             node.metadata.resource_version = Some(node_age.to_string());

@@ -78,7 +78,8 @@ pub(crate) struct VolumeBinder {
 
 impl VolumeBinder {
     /// Creates the controller and its work queue, and subscribes the queue to the caches.
-    pub(crate) fn new(context: &Context, binds: bool) -> (Arc<Self>, Queue<BinderTask>) {
+    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<BinderTask>) {
+        let binds = !context.config.without.controller(Self::NAME);
         let queue = Queue::new();
         let caches = &context.caches;
         let volumes = caches.volumes.clone();
@@ -528,7 +529,7 @@ mod tests {
     #[tokio::test]
     async fn a_volume_is_not_reclaimed_without_asking_the_server() {
         let (client, requests) = testing::fake_server([404]);
-        let (binder, _queue) = VolumeBinder::new(&testing::context(client), true);
+        let (binder, _queue) = VolumeBinder::new(&testing::context(client));
         let volume = testing::typed(json!({
             "metadata": {"name": "v"},
             "spec": {"claimRef": {"name": "data", "namespace": "a", "uid": "u1"}},
@@ -543,7 +544,7 @@ mod tests {
         for (annotations, binds) in [(json!({BIND_COMPLETED: "yes"}), true), (json!({}), false)] {
             let (client, requests) = testing::fake_server([409]);
             let context = testing::context(client);
-            let (binder, _queue) = VolumeBinder::new(&context, true);
+            let (binder, _queue) = VolumeBinder::new(&context);
             let free: PersistentVolume = testing::typed(json!({"metadata": {"name": "v"}}));
             context.caches.volumes.apply(free);
             let claim = testing::typed(json!({

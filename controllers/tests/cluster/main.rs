@@ -122,12 +122,13 @@ fn run_controllers(
 ) -> (CancellationToken, JoinHandle<anyhow::Result<()>>) {
     let manager = UserInfo::new("system:kube-controller-manager", ["system:authenticated"]);
     let cancel = CancellationToken::new();
-    let config = skiff_controllers::Config { ca_pem: "a CA".into(), ..config };
     let pki = Arc::clone(server.pki());
     let issue: skiff_controllers::IssueToken =
         Arc::new(move |account, secret| Ok(secret_token::issue(&pki, account, secret)?));
     let client = wrap_client(server.client(manager));
-    let run = skiff_controllers::run_with_tokens(client, config, Some(issue), cancel.clone());
+    let config =
+        skiff_controllers::Config { ca_pem: "a CA".into(), issue_token: Some(issue), ..config };
+    let run = skiff_controllers::run(client, config, cancel.clone());
     (cancel, tokio::spawn(run))
 }
 
