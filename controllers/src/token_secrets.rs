@@ -112,8 +112,8 @@ fn plan_token_secret<'a>(
             TokenSecretPlan::Warn("the Secret is immutable; create it again without `immutable`")
         }
         Some(account) => TokenSecretPlan::Fill(account),
-        // The Secret's ServiceAccount does not exist. Older Skiff versions never deleted a token
-        // Secret in that case, and users may have stored their own data in it. So if the Secret
+        // The Secret's ServiceAccount does not exist. A stored token Secret may have been without
+        // its account for long, and users may keep their own data in it. So if the Secret
         // lacks the cluster's CA certificate, only warn. The exception is a Secret that was created
         // after this controller started.
         None if !has_ca

@@ -64,11 +64,17 @@ impl TranslatedKinds {
         self.served_tx.borrow().contains(name)
     }
 
-    /// Waits until [`Self::contains`] returns `expected` for the CRD `name`.
-    pub(super) async fn wait_until(&self, name: &str, expected: bool) {
-        let mut served_rx = self.served_tx.subscribe();
+    /// Waits until [`Self::contains`] returns true for the CRD `name`.
+    pub(super) async fn wait_until_added(&self, name: &str) {
         // Waiting fails only if the sender is dropped, which cannot happen while `self` exists.
-        let _ = served_rx.wait_for(|names| names.contains(name) == expected).await;
+        let mut served_rx = self.served_tx.subscribe();
+        let _ = served_rx.wait_for(|names| names.contains(name)).await;
+    }
+
+    /// Waits until [`Self::contains`] returns false for the CRD `name`.
+    pub(super) async fn wait_until_removed(&self, name: &str) {
+        let mut served_rx = self.served_tx.subscribe();
+        let _ = served_rx.wait_for(|names| !names.contains(name)).await;
     }
 }
 

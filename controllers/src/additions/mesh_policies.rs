@@ -137,10 +137,10 @@ impl MeshPolicyController {
         };
         let Some(definition) = kind.istio_definition() else { return watch().await };
         loop {
-            self.istio.wait_until(&definition, true).await;
+            self.istio.wait_until_added(&definition).await;
             tokio::select! {
                 () = watch() => return,
-                () = self.istio.wait_until(&definition, false) => {}
+                () = self.istio.wait_until_removed(&definition) => {}
             }
         }
     }

@@ -105,31 +105,32 @@ impl Context {
         Ok(())
     }
 
-    /// Applies a merge patch to `object`. If `is_status_patch` is true, the patch is sent to the
-    /// object's status subresource.
+    /// Applies a merge patch to `object`.
     ///
     /// The API server rejects the patch if the object has changed since it was read. The controller
     /// then reconciles the object again, using its new state.
     pub(crate) async fn patch<K: Resource<DynamicType = ()> + DeserializeOwned>(
         &self,
         object: &K,
-        mut patch: Value,
-        is_status_patch: bool,
+        patch: Value,
     ) -> Result<K, Error> {
-        // The uid and the revision in the patch act as preconditions for the write.
         let meta = object.meta();
-        patch.put(&["metadata", "uid"], json!(meta.uid));
-        patch.put(&["metadata", "resourceVersion"], json!(meta.resource_version));
-
+        let patch = conditional_merge_patch(meta, patch);
         let api: Api<K> = Api::within(self.client.clone(), meta::namespace(meta));
-        let name = meta::name(meta);
-        let params = PatchParams::default();
-        let patch = Patch::Merge(&patch);
-        let patched = if is_status_patch {
-            api.patch_status(name, &params, &patch).await
-        } else {
-            api.patch(name, &params, &patch).await
-        };
+        let patched = api.patch(meta::name(meta), &PatchParams::default(), &patch).await;
+        patched.with_action_context(|| format!("update {} {}", K::plural(&()), Key::of(meta)))
+    }
+
+    /// Works like [`Self::patch`], but sends the patch to the object's status subresource.
+    pub(crate) async fn patch_status<K: Resource<DynamicType = ()> + DeserializeOwned>(
+        &self,
+        object: &K,
+        patch: Value,
+    ) -> Result<K, Error> {
+        let meta = object.meta();
+        let patch = conditional_merge_patch(meta, patch);
+        let api: Api<K> = Api::within(self.client.clone(), meta::namespace(meta));
+        let patched = api.patch_status(meta::name(meta), &PatchParams::default(), &patch).await;
         patched.with_action_context(|| format!("update {} {}", K::plural(&()), Key::of(meta)))
     }
 
@@ -150,6 +151,13 @@ impl Context {
         let updated = api.replace_status(&key.name, &PostParams::default(), update).await;
         updated.with_action_context(|| format!("update status of {noun} {key}"))
     }
+}
+
+/// Adds the object's uid and revision to a merge patch. They act as preconditions for the write.
+fn conditional_merge_patch(meta: &ObjectMeta, mut patch: Value) -> Patch<Value> {
+    patch.put(&["metadata", "uid"], json!(meta.uid));
+    patch.put(&["metadata", "resourceVersion"], json!(meta.resource_version));
+    Patch::Merge(patch)
 }
 
 /// Declares the struct [`Caches`], with one field for each line of this form:

@@ -8,7 +8,7 @@
 //!    writers are resumed.
 //!
 //! Only then does the caller read the archives, so a slow network or backup disk cannot prolong
-//! the pause. This crate only sends the steps. The agents perform them, and end a pause by
+//! the pause. This module only sends the steps. The agents perform them, and end a pause by
 //! themselves if it reaches its limit or if the caller disappears.
 
 mod group;

@@ -186,7 +186,7 @@ impl VolumeBinder {
                 // Write the default StorageClass into the claim. This change makes the controller
                 // reconcile the claim again.
                 let patch = json!({"spec": {"storageClassName": name}});
-                self.context.patch(claim, patch, false).await?;
+                self.context.patch(claim, patch).await?;
             }
             claim::ClaimPlan::Provision => {
                 self.ensure_claim_pending(claim).await?;
@@ -219,7 +219,7 @@ impl VolumeBinder {
         if meta::annotation(&claim.metadata, PROVISIONER) != Some(provisioner) {
             let annotations = json!({PROVISIONER: provisioner, BETA_PROVISIONER: provisioner});
             let patch = json!({"metadata": {"annotations": annotations}});
-            self.context.patch(claim, patch, false).await?;
+            self.context.patch(claim, patch).await?;
             // Stop here. The patch above has changed the claim, so the controller will reconcile
             // the claim again and then continue.
             return Ok(());
@@ -262,7 +262,7 @@ impl VolumeBinder {
             if volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) {
                 patch.put(&["metadata", "annotations"], json!({BOUND_BY_CONTROLLER: "yes"}));
             }
-            volume = self.context.patch(&volume, patch, false).await?;
+            volume = self.context.patch(&volume, patch).await?;
         }
         if volume_phase(&volume) != Some("Bound") {
             volume = self.set_volume_phase(&volume, "Bound", "").await?;
@@ -277,7 +277,7 @@ impl VolumeBinder {
             }
             let patch =
                 json!({"metadata": {"annotations": annotations}, "spec": {"volumeName": name}});
-            claim = self.context.patch(&claim, patch, false).await?;
+            claim = self.context.patch(&claim, patch).await?;
         }
         let spec = volume.spec.as_ref();
         let modes = spec.and_then(|spec| spec.access_modes.as_ref());
@@ -312,7 +312,7 @@ impl VolumeBinder {
             // Update the volume's finalizers and stop. This change makes the controller reconcile
             // the volume again.
             let patch = json!({"metadata": {"finalizers": finalizers}});
-            self.context.patch(volume, patch, false).await?;
+            self.context.patch(volume, patch).await?;
             return Ok(NextReconcile::OnChange);
         }
         let plan = bound::plan_volume(volume, claim.as_deref());
@@ -343,7 +343,7 @@ impl VolumeBinder {
                 } else {
                     patch.put(&["spec", "claimRef"], json!({"uid": null, "resourceVersion": null}));
                 }
-                let volume = self.context.patch(volume, patch, false).await?;
+                let volume = self.context.patch(volume, patch).await?;
                 self.set_volume_phase(&volume, "Available", "").await?;
             }
             bound::VolumePlan::Release(_) => return self.release_volume(volume).await,
@@ -479,7 +479,7 @@ impl VolumeBinder {
         claim: &PersistentVolumeClaim,
         status: Value,
     ) -> Result<PersistentVolumeClaim, Error> {
-        self.context.patch(claim, json!({"status": status}), true).await
+        self.context.patch_status(claim, json!({"status": status})).await
     }
 
     async fn set_volume_phase(
@@ -494,7 +494,7 @@ impl VolumeBinder {
             "message": message,
             "lastPhaseTransitionTime": meta::time(meta::now()),
         }});
-        self.context.patch(volume, patch, true).await
+        self.context.patch_status(volume, patch).await
     }
 }
 

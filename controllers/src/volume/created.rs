@@ -16,11 +16,11 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use serde_json::json;
 use skiff_api::node::{is_hollow, is_ready};
 use skiff_api::volume::{CREATED, home, is_home, was_created};
-use skiff_api::volume_transfer::{Report, blocked, url};
+use skiff_api::volume_transfer::blocked;
 
 use super::volume_phase;
 use crate::framework::context::Context;
-use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
+use crate::framework::error::{ApiErrorContext, Error};
 use crate::framework::indexes::index_key_for_claim_ref;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
@@ -61,37 +61,15 @@ impl VolumeRecorder {
     }
 
     async fn node_has_directory(&self, node: &str, name: &str) -> Result<bool, Error> {
-        if let Some(names) =
-            self.get_from_agent(format!("/api/v1/nodes/{node}/proxy/localVolumes")).await?
-        {
-            let names = serde_json::from_str::<Vec<String>>(&names);
-            let names = names.map_err(|error| Error::Invalid(error.to_string()))?;
-            return Ok(names.iter().any(|directory| directory == name));
-        }
-        // An older agent does not serve the URL `localVolumes`. It can only report whether the
-        // volume has files, so ask for that instead.
-        //
-        // If it reports no files, return an error, so that the check is repeated. The directory
-        // must be recorded as soon as possible, because the disk may be lost during the restart
-        // that upgrades the agent.
-        let response =
-            self.get_from_agent(url(node, name, "/hasFiles", None)).await?.unwrap_or_default();
-        match serde_json::from_str(response.lines().last().unwrap_or_default()) {
-            Ok(Report::Done(1)) => Ok(true),
-            _ => Err(Error::Unfinished(format!(
-                "cannot check the directory of volume {name} until the agent of node {node} is \
-                 upgraded"
-            ))),
-        }
-    }
-
-    /// Sends a GET request for `path` to an agent, and returns the response body. Returns `None` if
-    /// the agent does not have this route.
-    async fn get_from_agent(&self, path: String) -> Result<Option<String>, Error> {
+        let path = format!("/api/v1/nodes/{node}/proxy/localVolumes");
         let request = Request::get(&path).body(Vec::new());
         let request = request.map_err(|error| Error::Invalid(error.to_string()))?;
         let response = self.context.client.request_text(request).await;
-        ignore_not_found(response).with_action_context(|| format!("get {path}"))
+        let response = response.with_action_context(|| format!("get {path}"))?;
+
+        let directories = serde_json::from_str::<Vec<String>>(&response);
+        let directories = directories.map_err(|error| Error::Invalid(error.to_string()))?;
+        Ok(directories.iter().any(|directory| directory == name))
     }
 }
 
@@ -109,7 +87,7 @@ impl Controller for VolumeRecorder {
             && self.node_has_directory(meta::name(&node.metadata), &key.name).await?
         {
             let record = json!({"metadata": {"annotations": {CREATED: "true"}}});
-            self.context.patch(&*volume, record, false).await?;
+            self.context.patch(&*volume, record).await?;
         }
         Ok(NextReconcile::OnChange)
     }

@@ -59,8 +59,8 @@ pub(super) struct LocalProvisioner {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ProvisioningRefusal {
     /// The claim asks for something that a directory on a node cannot provide, such as a block
-    /// device. The string is the reason. The user must create a different claim.
-    Unsuited(&'static str),
+    /// device. The user must create a different claim.
+    Unsuited(UnsupportedClaim),
     /// The node that the scheduler selected is gone or cannot store the volume. The scheduler must
     /// select another node.
     SelectedNodeUnusable(String),
@@ -101,13 +101,13 @@ impl LocalProvisioner {
             match plan_local_volume(claim, class, &caches.nodes.all(), &caches.volumes.all()) {
                 Ok(volume) => volume,
                 Err(ProvisioningRefusal::Unsuited(why)) => {
-                    report_failure(why.to_owned());
+                    report_failure(why.to_string());
                     return Ok(());
                 }
                 Err(ProvisioningRefusal::SelectedNodeUnusable(node)) => {
                     report_failure(format!("node \"{node}\" cannot store the volume"));
                     let forget = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
-                    self.context.patch(claim, forget, false).await?;
+                    self.context.patch(claim, forget).await?;
                     return Ok(());
                 }
                 Err(ProvisioningRefusal::NoNode) => {
@@ -223,7 +223,7 @@ impl LocalProvisioner {
             .filter(|finalizer| *finalizer != FINALIZER)
             .collect();
         let patch = json!({"metadata": {"finalizers": other_finalizers}});
-        self.context.patch(volume, patch, false).await.map(drop)
+        self.context.patch(volume, patch).await.map(drop)
     }
 }
 
@@ -249,37 +249,54 @@ pub(super) fn plan_finalizers(volume: &PersistentVolume) -> Option<Vec<&str>> {
     )
 }
 
+/// The reason why a new directory cannot satisfy a claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum UnsupportedClaim {
+    #[error(transparent)]
+    Parameters(nas::InvalidParameters),
+    #[error(
+        "a directory on one node cannot be ReadWriteMany or ReadOnlyMany; \
+         create the claim again with storageClassName: shared"
+    )]
+    ManyNodes,
+    #[error(
+        "the StorageClass has mountOptions that cannot be applied to a directory; \
+         keep only ro, nodev, noexec, nosuid and nosymfollow"
+    )]
+    MountOptions,
+    #[error("a directory cannot be a block device; use a CSI driver or a static volume")]
+    BlockDevice,
+    #[error("claim.spec.selector is not supported; create the claim again without it")]
+    Selector,
+    #[error(
+        "claim.spec.dataSource must be a claim; restoring a snapshot needs the StorageClass \
+         of a CSI driver"
+    )]
+    DataSource,
+}
+
 /// Returns the reason why a new directory cannot satisfy the claim, or `None` if it can.
 pub(super) fn unsupported_claim_reason(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
-) -> Option<&'static str> {
+) -> Option<UnsupportedClaim> {
     let spec = claim.spec.as_ref()?;
     let is_shared = class.provisioner == SHARED_PROVISIONER;
     let options = class.mount_options.as_deref().unwrap_or_default();
-    if is_shared && let Err(why) = nas::server_and_path_of_class(class) {
-        Some(why)
+    if is_shared && let Err(mistake) = nas::server_and_path_of_class(class) {
+        Some(UnsupportedClaim::Parameters(mistake))
     } else if !is_shared && is_for_many(claim) {
-        Some(
-            "a directory on one node cannot be ReadWriteMany or ReadOnlyMany; \
-             create the claim again with storageClassName: shared",
-        )
+        Some(UnsupportedClaim::ManyNodes)
     } else if !is_shared && unsupported_for_directory(options).is_some() {
-        Some(
-            "the StorageClass has mountOptions that cannot be applied to a directory; \
-             keep only ro, nodev, noexec, nosuid and nosymfollow",
-        )
+        Some(UnsupportedClaim::MountOptions)
     } else if spec.volume_mode.as_deref() == Some("Block") {
-        Some("a directory cannot be a block device; use a CSI driver or a static volume")
+        Some(UnsupportedClaim::BlockDevice)
     } else if spec.selector.is_some() {
-        Some("claim.spec.selector is not supported; create the claim again without it")
+        Some(UnsupportedClaim::Selector)
     } else if (spec.data_source.is_some() || spec.data_source_ref.is_some())
         && source_claim(claim).is_none()
     {
-        Some(
-            "claim.spec.dataSource must be a claim; restoring a snapshot needs the StorageClass \
-             of a CSI driver",
-        )
+        Some(UnsupportedClaim::DataSource)
     } else {
         None
     }

@@ -80,7 +80,9 @@ impl ClaimProtectionController {
         queue.watches(&caches.claims, |_, new| {
             let claim = &new?.metadata;
             let protected = meta::has_finalizer(claim, CLAIM_PROTECTION);
-            let plan = plan_finalizer_change(meta::is_deleting(claim), protected, false);
+            // The pass finds out whether a pod uses the claim.
+            let used = false;
+            let plan = plan_finalizer_change(meta::is_deleting(claim), protected, used);
             (plan != FinalizerChange::Keep).then(|| Key::of(claim))
         });
         let volumes = caches.volumes.clone();
@@ -174,7 +176,7 @@ async fn ensure_protection_finalizer<K: Resource<DynamicType = ()> + Deserialize
         FinalizerChange::Remove => finalizers.retain(|name| name != finalizer),
     }
     let patch = json!({"metadata": {"finalizers": finalizers}});
-    context.patch(object, patch, false).await?;
+    context.patch(object, patch).await?;
     Ok(NextReconcile::OnChange)
 }
 

@@ -266,7 +266,7 @@ impl AttachDetachController {
             _ => return Ok(false),
         }
         let patch = json!({"status": {"volumesAttached": listed}});
-        self.context.patch(&node, patch, true).await.map(|_| true)
+        self.context.patch_status(&node, patch).await.map(|_| true)
     }
 
     /// Records a warning Event for a pod whose volume cannot be attached, unless the same warning

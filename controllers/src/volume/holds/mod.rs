@@ -6,8 +6,8 @@
 //! [`HELD_BY`] before it serves requests. Agents start no pod on a marked volume.
 //!
 //! The API has no record of the removed pods, so this controller asks the nodes which pods they
-//! run. It uses HTTP endpoints that older agents and kubelets also serve. It removes the mark from
-//! a volume that no removed pod can use. While no volume is marked, the controller is idle.
+//! run. It uses HTTP endpoints that kubelets also serve. It removes the mark from a volume
+//! that no removed pod can use. While no volume is marked, the controller is idle.
 //!
 //! There is no timeout, because a node that cannot reach its new master keeps running its pods.
 
@@ -237,10 +237,10 @@ impl RestoredVolumeUnblocker {
             let key = Key::new("", volume_name(claim).unwrap_or_default());
             let Some(volume) = self.context.caches.volumes.get(&key) else { return Ok(()) };
             if needs_hold(&volume) && Holders::of(&volume).is_none() {
-                self.context.patch(&*volume, patch_for_held_by_annotation(Some("")), false).await?;
+                self.context.patch(&*volume, patch_for_held_by_annotation(Some(""))).await?;
             }
         }
-        self.context.patch(claim, patch_for_held_by_annotation(None), false).await.map(drop)
+        self.context.patch(claim, patch_for_held_by_annotation(None)).await.map(drop)
     }
 
     async fn write_holders(
@@ -253,7 +253,7 @@ impl RestoredVolumeUnblocker {
             return Ok(());
         }
         let text = holders.as_ref().map(Holders::to_string);
-        self.context.patch(volume, patch_for_held_by_annotation(text.as_deref()), false).await?;
+        self.context.patch(volume, patch_for_held_by_annotation(text.as_deref())).await?;
         if let Some(holders) = holders {
             warn!("{}", holders.explain(meta::name(&volume.metadata)));
         }

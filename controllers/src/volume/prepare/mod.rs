@@ -108,9 +108,7 @@ impl VolumePreparationController {
         let Some(latest) = self.fetch_volume(name).await?.filter(has_same_annotations) else {
             return Ok(());
         };
-        self.context
-            .patch(&latest, json!({"metadata": {"annotations": annotations}}), false)
-            .await?;
+        self.context.patch(&latest, json!({"metadata": {"annotations": annotations}})).await?;
         let message = format!("Successfully provisioned volume {name}");
         self.record_event(claim, Normal, "ProvisioningSucceeded", message);
         Ok(())
@@ -210,7 +208,7 @@ impl VolumePreparationController {
             reserved => reserved.map(|()| None)?,
         };
         if grown != *volume {
-            self.context.patch(volume, json!({"spec": {"capacity": capacity}}), false).await?;
+            self.context.patch(volume, json!({"spec": {"capacity": capacity}})).await?;
         }
         let conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let (resize_conditions, others): (Vec<_>, Vec<_>) =
@@ -218,7 +216,7 @@ impl VolumePreparationController {
         let Some(why) = pending else {
             let others = (!others.is_empty()).then_some(others);
             let status = json!({"status": {"capacity": capacity, "conditions": others}});
-            self.context.patch(claim, status, true).await?;
+            self.context.patch_status(claim, status).await?;
             self.record_event(
                 claim,
                 Normal,
@@ -238,7 +236,7 @@ impl VolumePreparationController {
             let all_conditions: Vec<_> =
                 others.iter().map(|condition| json!(condition)).chain([resize_condition]).collect();
             self.context
-                .patch(claim, json!({"status": {"conditions": all_conditions}}), true)
+                .patch_status(claim, json!({"status": {"conditions": all_conditions}}))
                 .await?;
             self.record_event(claim, Normal, "FileSystemResizeRequired", message);
         }

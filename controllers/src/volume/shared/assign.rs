@@ -37,7 +37,7 @@ use tracing::warn;
 
 use super::AgentError;
 use super::plan::{
-    AgentResponse, AgentResponses, VolumeWithNodes, boot_id, plan_exports_and_mounts,
+    AgentOutcome, AgentResponse, AgentResponses, VolumeWithNodes, boot_id, plan_exports_and_mounts,
     primary_address,
 };
 use crate::framework::context::Context;
@@ -281,7 +281,7 @@ impl SharedVolumeController {
         });
         let Some(node) = selected else { return Ok(()) };
         let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node.metadata.name}}});
-        self.context.patch(claim, patch, false).await.map(drop)
+        self.context.patch(claim, patch).await.map(drop)
     }
 
     async fn assign_volumes_to_node(&self, name: &str) -> NextReconcile {
@@ -368,13 +368,12 @@ impl SharedVolumeController {
         &self,
         node: &str,
         volume: &PersistentVolume,
-        before: Option<&Result<AgentResponse, String>>,
-        response: &Result<AgentResponse, String>,
+        before: Option<&AgentOutcome>,
+        response: &AgentOutcome,
     ) {
         let name = meta::name(&volume.metadata);
-        let access = |response: &Result<AgentResponse, String>| {
-            response.as_ref().ok()?.report.get(name)?.get(node).cloned()
-        };
+        let access =
+            |response: &AgentOutcome| response.as_ref().ok()?.report.get(name)?.get(node).cloned();
         let (reason, message) = match (response, before.and_then(access), access(response)) {
             (Err(why), ..) => (reasons::FAILED_MOUNT, format!("shared volume {name}: {why}")),
             (_, Some(Access::Directory(_)), Some(Access::Nfs(..) | Access::Refused(_))) => {

@@ -58,7 +58,7 @@ pub(super) enum AgentError {
     #[error("cannot annotate node {}: {}", .0, chain(.1))]
     Annotation(String, kube::Error),
     #[error("the agent of node {0} does not support shared volumes; upgrade it")]
-    TooOld(String),
+    Unsupported(String),
     #[error("node {}: {}", .0, chain(.1))]
     Request(String, kube::Error),
     #[error("node {0} does not respond; run `skiff check` on that node")]
@@ -82,7 +82,7 @@ async fn put_to_agent(
         .map_err(AgentError::Uri)?;
     match tokio::time::timeout(AGENT_TIMEOUT, client.request_text(request)).await {
         Ok(Ok(response)) => Ok(response),
-        Ok(Err(error)) if is_not_found(&error) => Err(AgentError::TooOld(node.into())),
+        Ok(Err(error)) if is_not_found(&error) => Err(AgentError::Unsupported(node.into())),
         Ok(Err(error)) => Err(AgentError::Request(node.into(), error)),
         Err(_) => Err(AgentError::Silent(node.into())),
     }

@@ -18,12 +18,38 @@ const CREATED_ON: &str = "skiff.dev/created-on";
 /// that fails. This is the maximum number of nodes that it tries in a row.
 const MAX_NODES_TRIED: usize = 3;
 
+/// A mistake in the parameters of a shared StorageClass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(in crate::volume) enum InvalidParameters {
+    #[error(
+        "the parameter server must be a host name or an address; create the StorageClass again"
+    )]
+    Server,
+    #[error(
+        "the parameter path must be absolute and must not contain `..`; create the StorageClass \
+         again"
+    )]
+    Path,
+    #[error(
+        "the parameters must be either server and path, or enforceSize; create the StorageClass \
+         again"
+    )]
+    Combination,
+}
+
+/// What an agent must do with a volume's directory on the NAS.
+#[derive(PartialEq, Eq)]
+enum DirectoryAction {
+    Create,
+    Delete,
+}
+
 /// Returns the NAS server and path that a shared StorageClass specifies, or `Ok(None)` if it
 /// specifies no NAS. Unknown parameters are an error. Otherwise a misspelled parameter could put
 /// data on a node instead of the NAS.
 pub(in crate::volume) fn server_and_path_of_class(
     class: &StorageClass,
-) -> Result<Option<(&str, &str)>, &'static str> {
+) -> Result<Option<(&str, &str)>, InvalidParameters> {
     let Some(parameters) = &class.parameters else { return Ok(None) };
     let is_host = |text: &str| {
         let is_plain =
@@ -32,19 +58,14 @@ pub(in crate::volume) fn server_and_path_of_class(
     };
     match (parameters.get("server"), parameters.get("path")) {
         (None, None) if parameters.keys().all(|key| key == "enforceSize") => Ok(None),
-        (Some(server), _) if !is_host(server) => {
-            Err("the parameter server must be a host name or an address; create the StorageClass \
-                 again")
-        }
+        (Some(server), _) if !is_host(server) => Err(InvalidParameters::Server),
         (_, Some(path)) if !path.starts_with('/') || path.split('/').any(|part| part == "..") => {
-            Err("the parameter path must be absolute and must not contain `..`; create the \
-                 StorageClass again")
+            Err(InvalidParameters::Path)
         }
         (Some(server), Some(path)) if parameters.len() == 2 => {
             Ok(Some((server.as_str(), path.as_str())))
         }
-        _ => Err("the parameters must be either server and path, or enforceSize; create the \
-             StorageClass again"),
+        _ => Err(InvalidParameters::Combination),
     }
 }
 
@@ -62,7 +83,7 @@ pub(in crate::volume) async fn create_directory(
     volume: &mut PersistentVolume,
     selected: Option<&str>,
 ) -> Result<(), Error> {
-    let node = ensure_directory_state(context, volume, true, selected).await?;
+    let node = ask_an_agent(context, volume, DirectoryAction::Create, selected).await?;
     volume.metadata.annotations.get_or_insert_default().insert(CREATED_ON.to_owned(), node);
     Ok(())
 }
@@ -72,20 +93,19 @@ pub(in crate::volume) async fn delete_directory(
     context: &Context,
     volume: &PersistentVolume,
 ) -> Result<(), Error> {
-    ensure_directory_state(context, volume, false, meta::annotation(&volume.metadata, CREATED_ON))
-        .await
-        .map(drop)
+    let created_on = meta::annotation(&volume.metadata, CREATED_ON);
+    ask_an_agent(context, volume, DirectoryAction::Delete, created_on).await.map(drop)
 }
 
-/// Tells an agent to create the volume's directory on the NAS if `exists` is true, and to delete it
-/// otherwise. Returns the name of the node that did the work. If all nodes fail, returns the first
-/// node's error.
-async fn ensure_directory_state(
+/// Tells an agent to create or delete the volume's directory on the NAS. Returns the name of the
+/// node that did the work. If all nodes fail, returns the first node's error.
+async fn ask_an_agent(
     context: &Context,
     volume: &PersistentVolume,
-    exists: bool,
+    action: DirectoryAction,
     preferred: Option<&str>,
 ) -> Result<String, Error> {
+    let exists = action == DirectoryAction::Create;
     let mut nodes = context.caches.nodes.all();
     nodes.retain(|node| is_ready(node) && !is_hollow(node) && !is_quarantined(node));
     nodes.sort_by_key(|node| node.metadata.name.as_deref() != preferred);

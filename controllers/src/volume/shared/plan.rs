@@ -24,8 +24,12 @@ pub(super) struct AgentResponse {
     pub(super) report: Report,
 }
 
-/// The last response of each node's agent, or the error of the last request, by node name.
-pub(super) type AgentResponses = HashMap<String, Result<AgentResponse, String>>;
+/// An agent's response, or the text of the request's error. Other nodes receive that text as the
+/// reason why they cannot use the agent's volumes.
+pub(super) type AgentOutcome = Result<AgentResponse, String>;
+
+/// The outcome of the last request to each node's agent, by node name.
+pub(super) type AgentResponses = HashMap<String, AgentOutcome>;
 
 /// A shared volume, and the names of the nodes whose pods use it.
 pub(super) type VolumeWithNodes = (Arc<PersistentVolume>, BTreeSet<String>);
@@ -88,7 +92,7 @@ pub(super) fn plan_exports_and_mounts(
             _ => None,
         };
         // After a restore, the annotation `HELD_BY` blocks a volume that old pods may still use.
-        // Older agents do not know this annotation, so refuse access to such a volume here too.
+        // Agents start no pod on such a volume. Refuse the access too, so that none mounts it.
         let access =
             Holders::of(volume).map(|holders| Access::Refused(holders.explain(name))).or(access);
         let used = access.map(|access| (name.to_owned(), Used { home: home.to_owned(), access }));
@@ -194,7 +198,7 @@ mod tests {
     #[test]
     fn a_client_gets_the_answer_of_the_home() {
         let nodes = [ready_node(1, "a", "/"), ready_node(2, "b", "/")];
-        let access = |known: &[Arc<Node>], answer: Result<AgentResponse, String>| {
+        let access = |known: &[Arc<Node>], answer: AgentOutcome| {
             let mut desired = plan_exports_and_mounts(
                 &nodes[1],
                 known,

@@ -1,10 +1,38 @@
-//! The errors that keep a metric from recommending a number of replicas. The messages follow those
-//! of Kubernetes.
+//! The errors that keep an autoscaler from computing a number of replicas. The messages follow
+//! those of Kubernetes.
 
 use std::sync::Arc;
 
+use skiff_api::reasons;
+use skiff_api::selector::SelectorError;
+
 use crate::framework::error::chain;
+use crate::framework::meta::Key;
 use crate::workloads::scale::ScaleError;
+
+/// The reason why the pods of an autoscaler's target cannot be selected.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SelectionError {
+    #[error("the HPA target's scale is missing a selector")]
+    Missing,
+    #[error("couldn't convert selector into a corresponding internal selector object: {0}")]
+    Invalid(SelectorError),
+    /// The autoscaler `other` also scales one of the pods.
+    #[error(
+        "pods by selector {selector} are controlled by more than one HPA (e.g. [{own} {other}])"
+    )]
+    Ambiguous { selector: String, own: Key, other: Key },
+}
+
+impl SelectionError {
+    /// Returns the reason for the condition `ScalingActive`.
+    pub(super) fn reason(&self) -> &'static str {
+        match self {
+            Self::Missing | Self::Invalid(_) => "InvalidSelector",
+            Self::Ambiguous { .. } => reasons::AMBIGUOUS_SELECTOR,
+        }
+    }
+}
 
 /// The reason why a metric cannot recommend a number of replicas.
 #[derive(Debug, thiserror::Error)]

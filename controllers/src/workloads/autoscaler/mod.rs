@@ -28,12 +28,12 @@ use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
-use skiff_api::reasons;
 use skiff_api::selector::LabelSelector;
 use skiff_api::shape::equal;
 use tokio::time::Instant;
 
 use self::behavior::ScalingHistory;
+use self::error::SelectionError;
 use self::metrics::MetricsReader;
 use self::plan::{
     AutoscalerPlan, CurrentTime, MinMaxReplicasDecision, check_replica_bounds, spec_replicas,
@@ -136,7 +136,7 @@ impl Autoscalers {
         let selector = selector.unwrap_or_default();
         let pods = match self.select_target_pods(key, selector, spec_replicas(scale)) {
             Ok(pods) => pods,
-            Err((reason, message)) => return plan.report_scaling_inactive(reason, message),
+            Err(error) => return plan.report_scaling_inactive(error.reason(), error.to_string()),
         };
         let reader = MetricsReader {
             client: &self.context.client,
@@ -162,21 +162,16 @@ impl Autoscalers {
     /// Returns the pods that the target's selector matches, and remembers the selector.
     ///
     /// Fails if the selector is invalid, or if another autoscaler also scales one of these pods.
-    /// The error consists of the reason and the message for the condition `ScalingActive`.
     fn select_target_pods(
         &self,
         key: &Key,
         selector_text: &str,
         current: i32,
-    ) -> Result<Vec<Arc<Pod>>, (&'static str, String)> {
+    ) -> Result<Vec<Arc<Pod>>, SelectionError> {
         if selector_text.is_empty() {
-            let message = "the HPA target's scale is missing a selector";
-            return Err(("InvalidSelector", message.into()));
+            return Err(SelectionError::Missing);
         }
-        let selector = LabelSelector::parse(selector_text).map_err(|error| {
-            let message = "couldn't convert selector into a corresponding internal selector object";
-            ("InvalidSelector", format!("{message}: {error}"))
-        })?;
+        let selector = LabelSelector::parse(selector_text).map_err(SelectionError::Invalid)?;
         let mut pods = self.context.caches.pods.in_namespace(&key.namespace);
         pods.retain(|pod| selector.matches_labels(pod.metadata.labels.as_ref()));
 
@@ -195,13 +190,12 @@ impl Autoscalers {
             other.namespace == key.namespace && other != key && selects_same_pod(other_state)
         });
         if let Some((other, _)) = conflicting {
-            return Err((
-                reasons::AMBIGUOUS_SELECTOR,
-                format!(
-                    "pods by selector {selector_text} are controlled by more than one HPA (e.g. \
-                     [{key} {other}])"
-                ),
-            ));
+            let selector = selector_text.to_owned();
+            return Err(SelectionError::Ambiguous {
+                selector,
+                own: key.clone(),
+                other: other.clone(),
+            });
         }
         drop(states);
         Ok(pods)

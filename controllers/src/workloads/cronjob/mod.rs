@@ -323,7 +323,7 @@ mod tests {
         requests.iter().map(|(line, _)| line.as_str()).collect()
     }
 
-    /// Returns a CronJob whose schedule was changed at `changed_at` under an earlier release.
+    /// Returns a CronJob whose annotation says that its schedule was changed at `changed_at`.
     fn annotated_cron_job(changed_at: Timestamp) -> CronJob {
         let mut cron = cron_job_with_schedule("@every 24h");
         let annotation = (OLD_ANNOTATION.to_owned(), changed_at.to_string());
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_annotation_of_an_earlier_release_is_obeyed_but_never_restored() {
+    async fn the_annotation_is_obeyed_but_never_restored() {
         let annotated = annotated_cron_job(meta::now());
         let requests = pass_as_new_leader(None, vec![annotated.clone()]).await;
         assert!(!request_lines(&requests).contains(&CREATE_JOB), "{requests:?}");
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_annotation_of_an_earlier_release_ends_with_the_next_run() {
+    async fn the_annotation_ends_with_the_next_run() {
         let long_ago = "2000-01-01T00:00:00Z".parse().unwrap();
         let requests = pass_as_new_leader(None, vec![annotated_cron_job(long_ago)]).await;
         assert!(request_lines(&requests).contains(&CREATE_JOB), "{requests:?}");

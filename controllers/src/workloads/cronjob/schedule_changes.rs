@@ -29,8 +29,8 @@ const CONFIG_MAP_NAME: &str = "skiff-schedule-changes";
 /// The clocks of two masters may differ by this much.
 const MAX_CLOCK_DIFFERENCE: SignedDuration = SignedDuration::from_mins(5);
 
-/// Earlier releases saved the time of a schedule's change in this annotation of the CronJob. The
-/// controller still reads the annotation, but never adds it.
+/// A stored CronJob may have the time of its schedule's change in this annotation. The controller
+/// obeys the annotation and removes it at the next run, but never adds it.
 pub(super) const OLD_ANNOTATION: &str = "skiff.dev/schedule-changed-at";
 
 /// Knows when the schedules of CronJobs were changed, and saves these times for the next leader.
@@ -152,7 +152,7 @@ impl ScheduleChanges {
     }
 }
 
-/// Removes the annotation of earlier releases if the CronJob has run since the annotation's time.
+/// Removes [`OLD_ANNOTATION`] if the CronJob has run since the annotation's time.
 pub(super) fn remove_outdated_annotation(cron: &mut CronJob) {
     let Some(changed_at) = annotated_change(cron) else { return };
     if has_run_since(cron, changed_at)

@@ -371,7 +371,7 @@ mod tests {
     }
 
     /// Builds a pod template that contains empty values which Go programs would omit. Some clients
-    /// and earlier releases of Skiff write such templates. `memory` is the memory limit, in any
+    /// write such templates, and stored objects have them. `memory` is the memory limit, in any
     /// unit.
     fn template_with_empty_values(image: &str, memory: &str) -> PodTemplateSpec {
         let mut template = testing::template(image);
@@ -403,7 +403,7 @@ mod tests {
         let sets =
             OwnedReplicaSets::classify(&deployment, vec![Arc::clone(&other), Arc::clone(&stored)]);
         assert_eq!(sets.new.as_ref(), Some(&stored));
-        // An earlier release may have created two ReplicaSets for two spellings of the same
+        // A stored Deployment may have two ReplicaSets for two spellings of the same
         // template. The ReplicaSet with the higher revision number runs the pods, so it must stay
         // the new ReplicaSet.
         let retired = with_template(&lean, 1);

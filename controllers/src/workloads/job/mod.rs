@@ -75,6 +75,13 @@ pub(crate) enum JobQueueKey {
     Pod(Key),
 }
 
+/// Whether a pod should have the tracking finalizer.
+#[derive(PartialEq, Eq)]
+enum Tracking {
+    On,
+    Off,
+}
+
 /// The Job controller.
 pub(crate) struct Jobs {
     context: Context,
@@ -191,25 +198,25 @@ impl Jobs {
     /// Removes the tracking finalizer from a pod of the Job `key`, if the pod has this finalizer.
     async fn remove_tracking_finalizer(&self, key: &Key, pod: &Pod) -> Result<(), Error> {
         if accounting::has_tracking_finalizer(pod)
-            && let Some(patched) = self.set_tracking_finalizer(pod, false).await?
+            && let Some(patched) = self.set_tracking_finalizer(pod, Tracking::Off).await?
         {
             self.pods.expectations.expect_write(key, &patched.metadata);
         }
         Ok(())
     }
 
-    /// Adds the tracking finalizer to `pod` if `is_tracked` is true, and removes it otherwise. The
-    /// write fails if the pod has changed since it was read.
+    /// Adds the tracking finalizer to `pod`, or removes it. The write fails if the pod has changed
+    /// since it was read.
     ///
     /// Returns the updated pod, or `None` if the pod no longer exists.
     async fn set_tracking_finalizer(
         &self,
         pod: &Pod,
-        is_tracked: bool,
+        tracking: Tracking,
     ) -> Result<Option<Pod>, Error> {
         let mut finalizers = pod.metadata.finalizers.clone().unwrap_or_default();
         finalizers.retain(|finalizer| finalizer != TRACKING_FINALIZER);
-        if is_tracked {
+        if tracking == Tracking::On {
             finalizers.push(TRACKING_FINALIZER.to_owned());
         }
         let key = Key::of(&pod.metadata);
@@ -280,7 +287,7 @@ impl Jobs {
                 JobFinalizerState::Orphaned => false,
             };
         if !keeps_finalizer {
-            self.set_tracking_finalizer(&pod, false).await?;
+            self.set_tracking_finalizer(&pod, Tracking::Off).await?;
         }
         Ok(NextReconcile::OnChange)
     }
@@ -365,7 +372,7 @@ impl Jobs {
         for pod in claim.adopt.iter_mut().filter(|pod| !accounting::has_tracking_finalizer(pod)) {
             // Add the tracking finalizer before adopting the pod. The Job's status counts a pod as
             // succeeded or failed only if the pod has this finalizer.
-            if let Some(tracked) = self.set_tracking_finalizer(pod, true).await? {
+            if let Some(tracked) = self.set_tracking_finalizer(pod, Tracking::On).await? {
                 *pod = Arc::new(tracked);
             }
         }
