@@ -1,4 +1,4 @@
-//! Starts, repairs and removes masters.
+//! Starts, repairs and removes masters, and backs up the cluster.
 //!
 //! Every start and every repair has three steps:
 //!
@@ -7,6 +7,8 @@
 //! 2. The module [`decision`], which does no I/O, turns these facts into a plan, or into a refusal
 //!    with advice.
 //! 3. The module [`start`] or [`repair`] carries out the plan.
+//!
+//! The module [`backup`] writes backups, and restores the files of volumes.
 //!
 //! The caller of this crate locks the data directory, prints the messages, and controls systemd.
 

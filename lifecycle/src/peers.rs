@@ -11,8 +11,9 @@ use kube::client::Body;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use serde::de::DeserializeOwned;
 use skiff_apiserver::cluster_id::{self, Stamp};
-use skiff_apiserver::members::{GroupStatus, MEMBERS_PATH};
+use skiff_apiserver::members::{Group, GroupStatus, MEMBERS_PATH};
 use skiff_apiserver::pki::{self, Issued};
 use skiff_client::Credentials;
 use tokio::time::timeout;
@@ -31,16 +32,35 @@ const THOROUGH_TIMEOUT: Duration = Duration::from_secs(6);
 /// request even if its group has no leader.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How thoroughly other masters are queried.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Query {
+    /// Asks only for the cluster and the Raft group that a master belongs to.
+    Quick,
+    /// Waits longer for each master, and also asks for the members of its Raft group and whether
+    /// the group has a quorum.
+    Thorough,
+}
+
+impl Query {
+    fn timeout(self) -> Duration {
+        match self {
+            Self::Quick => QUICK_TIMEOUT,
+            Self::Thorough => THOROUGH_TIMEOUT,
+        }
+    }
+}
+
 /// The response of a master to a query about its cluster and its Raft group.
 #[derive(Clone)]
 pub(crate) struct PeerResponse {
     pub(crate) url: String,
     pub(crate) client: Client,
     /// Identifies the master's cluster, Raft group and revision. `None` if the master has no
-    /// cluster yet, or runs a version of Skiff that is too old to report these values.
+    /// cluster yet.
     pub(crate) stamp: Option<Stamp>,
     /// The members and the quorum of the master's Raft group. `None` if the query did not ask for
-    /// them. A query does not ask if `is_thorough` is false, or if it uses a join token.
+    /// them. A query does not ask if it is [`Query::Quick`], or if it uses a join token.
     pub(crate) status: Option<GroupStatus>,
     /// Whether the user has given this master's URL on the command line.
     pub(crate) is_given_by_user: bool,
@@ -63,13 +83,22 @@ pub fn client(
     Ok(skiff_client::connect(url.parse()?, ca, credentials, program)?)
 }
 
-/// Sends a request to the API for the Raft group's members, and returns the group's status.
-/// `path_suffix` is appended to the URL path, for example `/2` for the member 2.
-pub async fn members(
+/// Returns the state of the Raft group, as the master of `client` sees it.
+pub async fn group_status(client: &Client) -> anyhow::Result<GroupStatus> {
+    send_members_request(client, "GET", "").await
+}
+
+/// Lists or changes the members of the Raft group, and returns the resulting group. `path_suffix`
+/// is appended to the URL path, for example `/2` for the member 2.
+pub async fn members(client: &Client, method: &str, path_suffix: &str) -> anyhow::Result<Group> {
+    send_members_request(client, method, path_suffix).await
+}
+
+async fn send_members_request<T: DeserializeOwned>(
     client: &Client,
     method: &str,
     path_suffix: &str,
-) -> anyhow::Result<GroupStatus> {
+) -> anyhow::Result<T> {
     let request =
         http::Request::builder().method(method).uri(format!("{MEMBERS_PATH}{path_suffix}"));
     let response = timeout(TIMEOUT, client.request(request.body(Vec::new())?)).await;
@@ -84,15 +113,12 @@ pub async fn members(
 /// Asks the masters at `addresses`, which may also be URLs, which cluster they belong to. The
 /// requests use the administrator's certificate. Masters that do not respond are left out of the
 /// result.
-///
-/// If `is_thorough` is true, the function waits longer for each master, and also reads the state of
-/// the master's Raft group.
 pub(crate) async fn query_masters(
     keys: &ClusterKeys,
     addresses: &BTreeSet<String>,
-    is_thorough: bool,
+    query: Query,
 ) -> Vec<PeerResponse> {
-    let query = async |address: &String| {
+    let query_master = async |address: &String| {
         let url =
             if address.contains("://") { address.clone() } else { format!("https://{address}") };
         let ca = keys.certificate_authority()?;
@@ -113,25 +139,22 @@ pub(crate) async fn query_masters(
             }
             None
         };
-        let mut response =
-            timeout(if is_thorough { THOROUGH_TIMEOUT } else { QUICK_TIMEOUT }, first_response)
-                .await
-                .ok()??;
-        if is_thorough {
-            response.status = members(&response.client, "GET", "").await.ok();
+        let mut response = timeout(query.timeout(), first_response).await.ok()??;
+        if query == Query::Thorough {
+            response.status = group_status(&response.client).await.ok();
         }
         Some(response)
     };
-    join_all(addresses.iter().map(query)).await.into_iter().flatten().collect()
+    join_all(addresses.iter().map(query_master)).await.into_iter().flatten().collect()
 }
 
 /// Queries the master at `url` for its cluster and Raft group, and authenticates with a join token.
 pub(crate) async fn query_master_with_token(
     url: &str,
     token: &str,
-    is_thorough: bool,
+    query: Query,
 ) -> anyhow::Result<PeerResponse> {
-    let query = async {
+    let ask = async {
         let response =
             PeerResponse::query_cluster_identity(url, skiff_agent::token_client(url, token).await?)
                 .await;
@@ -139,10 +162,7 @@ pub(crate) async fn query_master_with_token(
              `skiff token create --master`";
         Ok(PeerResponse { is_given_by_user: true, ..response.context(expired)? })
     };
-    timeout(if is_thorough { THOROUGH_TIMEOUT } else { QUICK_TIMEOUT }, query)
-        .await
-        .ok()
-        .context("the master did not respond in time")?
+    timeout(query.timeout(), ask).await.ok().context("the master did not respond in time")?
 }
 
 impl PeerResponse {
@@ -176,18 +196,14 @@ impl PeerResponse {
     }
 
     /// Whether the responding master is in the same Raft group as the local master, which
-    /// `own_record` describes. A master that does not report its group counts as being in the same
-    /// group.
+    /// `own_record` describes. A master that has no cluster yet counts as being in the same group.
     pub(crate) fn is_in_same_raft_group(&self, own_record: &Record) -> bool {
         self.stamp.as_ref().is_none_or(|stamp| own_record.matches_raft_group(stamp))
     }
 
-    /// Whether the responding master has a quorum. If the master does not report that, it counts as
-    /// having a quorum if it knows a leader.
+    /// Whether the responding master has reported that it has a quorum.
     pub(crate) fn is_serving(&self) -> bool {
-        self.status.as_ref().is_some_and(|status| {
-            status.has_quorum.unwrap_or(status.group.members.iter().any(|member| member.leader))
-        })
+        self.status.as_ref().is_some_and(|status| status.has_quorum == Some(true))
     }
 
     /// Returns the term and the index of the responding master's last Raft log entry.

@@ -14,11 +14,11 @@ use skiff_store::{Store, StoreError};
 use crate::decision::{
     self, Facts, Intent, MessageContext, Peers, Plan, Recorded, Refused, Store as State,
 };
-use crate::disk::keys::ClusterKeys;
+use crate::disk::keys::{ClusterKeys, RaftGroup};
 use crate::disk::membership::Membership;
 use crate::disk::record::{Backend, Record};
 use crate::disk::{self, FORCED, REPLACED, RESTORING, former, store_dir};
-use crate::peers::{self, PeerResponse};
+use crate::peers::{self, PeerResponse, Query};
 use crate::{caller, join};
 
 /// Everything that has been found out about this machine's master and the other masters. It is used
@@ -49,9 +49,10 @@ pub(crate) struct ObservedMasterState<'a> {
 
 impl<'a> ObservedMasterState<'a> {
     /// Reads the master's state from the files in the data directory, such as whether it has a
-    /// store and keys. The files are not changed. `uses_etcd` says whether the master is configured
-    /// to use etcd instead of the built-in store.
-    pub(crate) fn from_files(data_dir: &'a Path, uses_etcd: bool) -> Self {
+    /// store and keys. The files are not changed. `backend` is the kind of store that the master is
+    /// configured to use.
+    pub(crate) fn from_files(data_dir: &'a Path, backend: Backend) -> Self {
+        let uses_etcd = backend == Backend::Etcd;
         let record = Record::read(data_dir);
         let recorded = match record.as_ref().map(|record| record.backend) {
             None => Recorded::Nothing,
@@ -124,7 +125,7 @@ impl<'a> ObservedMasterState<'a> {
         data_dir: &'a Path,
         is_running: bool,
     ) -> Option<Self> {
-        let mut survey = Self::from_files(data_dir, false);
+        let mut survey = Self::from_files(data_dir, Backend::BuiltIn);
         // Without the CA, the other masters cannot be queried, and running masters would look dead.
         // So a missing CA counts as missing keys.
         if survey.keys.as_ref().is_some_and(|keys| keys.certificate_authority().is_none()) {
@@ -138,8 +139,9 @@ impl<'a> ObservedMasterState<'a> {
             return survey.query_own_master().await.map(|()| survey);
         }
         if let Some(keys) = survey.keys.as_ref().filter(|_| survey.can_open_store) {
-            let opened =
-                keys.open_store(&store_dir(data_dir), data_dir.join(FORCED).exists()).await;
+            let was_forced = data_dir.join(FORCED).exists();
+            let group = if was_forced { RaftGroup::ForceNew } else { RaftGroup::Keep };
+            let opened = keys.open_store(&store_dir(data_dir), group).await;
             survey.examine_store(opened.as_ref());
             if let Ok(store) = opened {
                 // Close the store again, and ignore any error. Commands that repair a master must
@@ -203,8 +205,9 @@ impl<'a> ObservedMasterState<'a> {
     /// answers in `self`. Returns `None` if that master does not respond.
     async fn query_own_master(&mut self) -> Option<()> {
         let url = disk::read_trimmed(&self.data_dir.join(pki::URL_FILE)).ok()??;
-        let response =
-            peers::query_masters(self.keys.as_ref()?, &[url].into(), true).await.pop()?;
+        let response = peers::query_masters(self.keys.as_ref()?, &[url].into(), Query::Thorough)
+            .await
+            .pop()?;
         let group = &response.status.as_ref()?.group;
         let stamp = response.stamp.as_ref()?;
         // Check that the response really comes from the master of this data directory, by comparing
@@ -232,13 +235,14 @@ impl<'a> ObservedMasterState<'a> {
             .address()
             .filter(|old| *old != address && self.own_record.members.len() > 1);
         let Some((old, keys)) = old.zip(self.keys.as_ref()) else { return false };
-        let response = peers::query_masters(keys, &[old.to_string()].into(), false).await.pop();
+        let response =
+            peers::query_masters(keys, &[old.to_string()].into(), Query::Quick).await.pop();
         let Some(response) =
             response.filter(|response| response.is_in_same_raft_group(&self.own_record))
         else {
             return false;
         };
-        let status = peers::members(&response.client, "GET", "").await;
+        let status = peers::group_status(&response.client).await;
         status.is_ok_and(|status| status.group.member == self.own_record.member)
     }
 
@@ -252,26 +256,26 @@ impl<'a> ObservedMasterState<'a> {
     }
 
     /// Asks the other masters which cluster and Raft group they belong to, and saves their
-    /// responses. If `is_thorough` is true, also asks for the members of their group, and whether
-    /// it has a quorum.
-    pub(crate) async fn query_peers(&mut self, is_thorough: bool) {
+    /// responses.
+    pub(crate) async fn query_peers(&mut self, query: Query) {
         if let Some(keys) = self.keys.clone() {
-            self.query_peers_using_cluster_keys(&keys, is_thorough).await;
+            self.query_peers_using_cluster_keys(&keys, query).await;
         }
     }
 
     pub(crate) async fn query_peers_using_cluster_keys(
         &mut self,
         keys: &ClusterKeys,
-        is_thorough: bool,
+        query: Query,
     ) {
+        let is_thorough = query == Query::Thorough;
         let mut queried = self.peer_addresses.clone();
         // Also query this master's own address. If the data directory is a copy, the original
         // master responds there.
         queried.extend(
             self.own_record.address().filter(|_| is_thorough).map(|address| address.to_string()),
         );
-        self.add_responses(peers::query_masters(keys, &queried, is_thorough).await);
+        self.add_responses(peers::query_masters(keys, &queried, query).await);
         if is_thorough
             && self.responses.is_empty()
             && let Some(ca) = keys.certificate_authority()
@@ -279,14 +283,14 @@ impl<'a> ObservedMasterState<'a> {
             let calling = caller::wait_for_peer(&ca, self.listening_address()).await;
             queried.extend(calling.clone());
             self.add_responses(
-                peers::query_masters(keys, &calling.into_iter().collect(), true).await,
+                peers::query_masters(keys, &calling.into_iter().collect(), Query::Thorough).await,
             );
         }
         // Also query the members that the responses list, unless they were queried already.
         let statuses = self.responses.iter().flat_map(|response| &response.status);
         let members = statuses.flat_map(|status| &status.group.members);
         let listed = BTreeSet::from_iter(members.map(|member| member.address.clone()));
-        self.add_responses(peers::query_masters(keys, &(&listed - &queried), is_thorough).await);
+        self.add_responses(peers::query_masters(keys, &(&listed - &queried), query).await);
     }
 
     /// Returns this master's last listening address. If this machine has none of the recorded IP

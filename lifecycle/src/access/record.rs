@@ -5,7 +5,7 @@
 //! entry never grants access.
 //!
 //! A cluster can also have a Secret with many such lines, `kube-system/skiff-revocations`, which
-//! Skiff only reads. Labs of earlier releases have a file whose lines have no time.
+//! Skiff only reads. A lab may have a file whose lines have no time.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -25,7 +25,6 @@ const NO_UID: &str = "-";
 /// The command with which a user or a join token was revoked. The order of the three variants for
 /// users matters: each does everything that the variants before it do, and more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub enum Action {
     /// `skiff user add --revoke` has made the user's kubeconfigs invalid.
     RevokeKubeconfigs,
@@ -55,8 +54,7 @@ impl Action {
 /// One revocation of a user's access or of a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Revocation {
-    /// The time when the user or token was revoked. `None` if an older version of Skiff recorded
-    /// the revocation, because those versions saved no time.
+    /// The time when the user or token was revoked. `None` if the stored line has no time.
     pub(super) time: Option<Timestamp>,
     /// The UID of the revoked object. For a user, this object is the user's ServiceAccount. For a
     /// join token, it is the token's Secret.

@@ -30,7 +30,7 @@ pub(crate) const OBJECTS_MEMBER: &str = "objects";
 /// The suffix of the file name of a volume's archive.
 pub(crate) const SUFFIX: &str = ".tar.gz";
 /// A tar file without members. This is the archive of a volume that has no directory on its node.
-pub(crate) const EMPTY_TAR: &[u8] = &[0; 1024];
+const EMPTY_TAR: &[u8] = &[0; 1024];
 /// A backup is a tar file with one entry for each volume. When a volume is removed from an old
 /// backup, its entry is renamed to this name.
 pub(crate) const REMOVED_MEMBER: &str = "volumes/removed";

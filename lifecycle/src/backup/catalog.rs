@@ -31,7 +31,6 @@ pub struct Catalog {
 }
 
 /// One entry in the list of a backup's content: a claim, or a volume that has no claim.
-#[non_exhaustive]
 pub struct Row {
     /// The claim as `NAMESPACE/CLAIM`, or `pv/NAME` for a volume that has no claim.
     pub name: String,

@@ -255,7 +255,8 @@ impl ArchiveSender {
         let size_class = archive.length.max(1).ilog10() as usize;
         let _size_class_guard = self.size_class_locks[size_class].lock().await;
         let content = archive.open_for_import()?;
-        let imported_bytes = agent.import(&Transfer::Restore, false, content, &|_| {}).await?;
+        let overwrite = false;
+        let imported_bytes = agent.import(&Transfer::Restore, overwrite, content, &|_| {}).await?;
         Ok(imported_bytes.is_some())
     }
 

@@ -7,8 +7,8 @@
 //! runs. The new master then uses [`deliver`] to send the files to their nodes. The module
 //! [`claim`] restores single claims into a running cluster.
 //!
-//! This crate returns `anyhow` errors, because its errors are shown to users, and no caller needs
-//! to tell them apart.
+//! This module reaches the nodes only through the API server, and never opens a store. It returns
+//! `anyhow` errors, because its callers only show them to users.
 
 mod archive;
 mod catalog;

@@ -48,7 +48,6 @@ pub struct Backup {
 }
 
 /// The description of a backup that has been written.
-#[non_exhaustive]
 pub struct Written {
     /// A summary of the API objects in the backup.
     pub contents: Contents,

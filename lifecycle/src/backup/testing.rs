@@ -1,4 +1,4 @@
-//! Writes backups with volumes for the tests of this crate.
+//! Writes backups with volumes for the tests of the module `backup`.
 
 use std::collections::BTreeMap;
 use std::io::Write;

@@ -10,13 +10,13 @@ use std::io::{self, ErrorKind, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{anyhow, bail};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::api::ListParams;
 use kube::{Client, ResourceExt};
-use skiff_api::volume::{BACKUP, home, is_excluded_from_backups, was_created};
+use skiff_api::volume::{BACKUP, home, is_excluded_from_backups};
 use skiff_api::volume_transfer::{Transfer, blocked};
 use skiff_client::Api;
 use skiff_client::Delays;
@@ -26,7 +26,7 @@ use skiff_util::files::progress::Progress;
 use skiff_util::files::room::{Guarded, Room};
 
 use crate::backup::Messages;
-use crate::backup::archive::{EMPTY_TAR, OBJECTS_MEMBER, volume_member_name};
+use crate::backup::archive::{OBJECTS_MEMBER, volume_member_name};
 use crate::backup::selection::{
     command_to_exclude_from_backups, list_claims_excluded_from_backups, sort_smallest_first,
 };
@@ -409,14 +409,6 @@ impl<'a> BackupTarWriter<'a> {
             })
             .await?;
         member.finish()?.finish()?;
-        // If the volume's directory is lost, an older agent sends an empty archive, as if the
-        // volume had never been used.
-        let is_lost = bytes == EMPTY_TAR.len() as u64 && was_created(volume);
-        ensure!(
-            !is_lost,
-            "the volume's directory is missing on node {}; mount the disk that contains it",
-            home.name_any()
-        );
         (self.messages.say)(&format!("saved {shown}, {bytes} bytes"));
         self.done.insert(name);
         Ok(())

@@ -76,7 +76,7 @@ pub enum Recorded {
     #[default]
     Nothing,
     /// The master has a cluster, but it is unknown whether it uses the built-in store or etcd. The
-    /// file `store.json` is unreadable, or comes from an old version of Skiff.
+    /// file `store.json` is unreadable, or does not name the kind of store.
     Unknown,
     /// The master kept its data in Skiff's built-in store when it last ran.
     BuiltIn,

@@ -70,7 +70,7 @@ pub(crate) fn move_store_to_former_dir(
     let has_store =
         !marker.exists() && ESSENTIAL_FILES.iter().any(|name| super::may_exist(&store.join(name)));
     let former = (has_store || replaces_keys)
-        .then(|| save_copy_of_master_files(data_dir, false))
+        .then(|| save_copy_of_master_files(data_dir, Copied::KeysOnly))
         .transpose()?;
     create_private_dir(&store).with_context(|| format!("cannot create {}", store.display()))?;
     let name = former.as_ref().filter(|_| has_store).and_then(|dir| dir.file_name());
@@ -83,7 +83,7 @@ pub(crate) fn move_store_to_former_dir(
 /// Saves a copy of the master's `pki` directory and of files such as `store.json`, before a command
 /// changes them. Returns the directory that contains the copy.
 pub fn keep_keys(data_dir: &Path) -> anyhow::Result<PathBuf> {
-    save_copy_of_master_files(data_dir, false)
+    save_copy_of_master_files(data_dir, Copied::KeysOnly)
 }
 
 /// Saves a copy of the master's `pki` directory and of files such as `store.json`. The closed store
@@ -96,7 +96,8 @@ pub(crate) fn save_copy_of_keys_and_database(data_dir: &Path) -> anyhow::Result<
     let bytes = files.flat_map(|file| file?.metadata()).map(|file| file.len()).sum();
     let room = Thresholds::around(data_dir).room_for_objects(data_dir)?;
     let has_room_for_store = room.check(bytes).is_ok();
-    save_copy_of_master_files(data_dir, has_room_for_store)
+    let copied = if has_room_for_store { Copied::KeysAndStore } else { Copied::KeysOnly };
+    save_copy_of_master_files(data_dir, copied)
 }
 
 /// A repair keeps the old store by moving its files to a subdirectory of `DATA/former`. If such a
@@ -126,7 +127,14 @@ pub(crate) fn copy_essential_store_files(from: &Path, to: &Path) -> io::Result<(
     copy_files(from, to, &ESSENTIAL_FILES)
 }
 
-fn save_copy_of_master_files(data_dir: &Path, with_store: bool) -> anyhow::Result<PathBuf> {
+/// What a copy of a master's files contains, besides small files such as `store.json`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Copied {
+    KeysOnly,
+    KeysAndStore,
+}
+
+fn save_copy_of_master_files(data_dir: &Path, copied: Copied) -> anyhow::Result<PathBuf> {
     let parent_dir = data_dir.join(FORMER_DIR);
     let now = skiff_util::clock::now().strftime("%Y%m%dT%H%M%SZ");
     let names = std::iter::once(now.to_string()).chain((2..).map(|count| format!("{now}-{count}")));
@@ -145,7 +153,7 @@ fn save_copy_of_master_files(data_dir: &Path, with_store: bool) -> anyhow::Resul
             recovery::TAKE_AWAY_FILE,
         ];
         copy_files(data_dir, &part, &files)?;
-        if with_store {
+        if copied == Copied::KeysAndStore {
             copy_essential_store_files(&store_dir(data_dir), &store_dir(&part))?;
         }
         skiff_util::files::rename(&part, &former)

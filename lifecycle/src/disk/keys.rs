@@ -22,6 +22,15 @@ pub(crate) struct ClusterKeys {
     pub(crate) others: Vec<[u8; 32]>,
 }
 
+/// The Raft group in which a store is opened.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RaftGroup {
+    /// The store stays a member of its group.
+    Keep,
+    /// The store becomes the only member of a new group. See [`StoreConfig::force_new_group`].
+    ForceNew,
+}
+
 impl ClusterKeys {
     /// Reads the keys from a `pki` directory. Returns `None` if the directory lacks the key that
     /// encrypts Secrets.
@@ -44,11 +53,11 @@ impl ClusterKeys {
     pub(crate) async fn open_store(
         &self,
         dir: &Path,
-        force_new_group: bool,
+        group: RaftGroup,
     ) -> Result<Store, StoreError> {
         let config = StoreConfig {
             decryption_keys: self.others.clone(),
-            force_new_group,
+            force_new_group: group == RaftGroup::ForceNew,
             ..StoreConfig::new(dir, self.current)
         };
         Store::open(config).await

@@ -21,7 +21,7 @@ pub(crate) struct Membership {
     pub(crate) id: u64,
     pub(crate) cluster_cidr: Cidrs,
     pub(crate) service_cidr: Cidrs,
-    /// The hash of the token that this master used to join. Earlier releases did not save it.
+    /// The hash of the token that this master used to join. A stored file may lack it.
     pub(crate) token_hash: Option<String>,
     /// The URL of the master that this master contacted to join. It is needed until the store knows
     /// the members of its Raft group.

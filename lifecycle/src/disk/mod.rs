@@ -17,8 +17,8 @@ use anyhow::Context;
 use skiff_util::files::Access;
 use skiff_util::ip::Family;
 
-/// A marker file that exists while a repair is replacing the store. No release of Skiff opens the
-/// store while this file exists.
+/// A marker file that exists while a repair is replacing the store. The store cannot be opened
+/// while this file exists.
 pub(crate) const RESTORING: &str = "store/RESTORING";
 /// A marker file for an outdated store. A store is outdated when a restore or a recovery has
 /// created a newer Raft group. The file contains the address of a master in that group.

@@ -28,7 +28,7 @@ pub(crate) enum Backend {
 }
 
 /// The content of the file `store.json`. A master records its store, Raft group and cluster in this
-/// file. Older versions of Skiff write only some of the fields.
+/// file. A stored file may have only some of the fields.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Record {
@@ -64,7 +64,7 @@ impl Record {
             let text = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
             return Some(serde_json::from_slice(&text).unwrap_or_default());
         }
-        // Old versions of Skiff wrote no `store.json` for a master that uses etcd. Recognize such a
+        // The data directory of a master that uses etcd may lack `store.json`. Recognize such a
         // master by its files: it has keys and a kubeconfig, but no built-in store.
         let has = |name| data_dir.join(name).symlink_metadata().is_ok();
         let has_used_etcd = has("admin.kubeconfig")

@@ -13,8 +13,9 @@ use anyhow::{Context, ensure};
 
 use super::{Master, Outcome, is_local_address};
 use crate::disk::record::Record;
+use crate::join;
+use crate::peers::{self, Query};
 use crate::survey::ObservedMasterState;
-use crate::{join, peers};
 
 /// Returns the member id of the master in `data_dir`, or `None` if that master has never had a
 /// cluster.
@@ -54,7 +55,8 @@ pub async fn set_addresses(
         }
     }
     let keys = keys.context("this master's keys are missing")?;
-    let responses = peers::query_masters(&keys, &moved.values().cloned().collect(), true).await;
+    let responses =
+        peers::query_masters(&keys, &moved.values().cloned().collect(), Query::Thorough).await;
     for (id, new) in &moved {
         let Some(response) = responses.iter().find(|response| response.address() == new) else {
             lines.push(format!(

@@ -13,8 +13,9 @@ use tokio::time::{sleep, timeout};
 use super::{Master, Outcome, is_local_address};
 use crate::decision::{Peers, Recorded, Store};
 use crate::disk::membership::{self, Membership};
+use crate::disk::record::Backend;
 use crate::disk::{self, RESTORING, former, record};
-use crate::peers::{self, PeerResponse};
+use crate::peers::{self, PeerResponse, Query};
 use crate::start::{self, Settings};
 use crate::survey::ObservedMasterState;
 
@@ -36,7 +37,7 @@ const NOTHING_TO_DO: Outcome = Outcome::Done(Vec::new());
 /// If the removal fails, the error contains the command to run on one of the remaining masters.
 pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     let Master { data_dir, is_running } = master;
-    let facts = ObservedMasterState::from_files(data_dir, false).facts;
+    let facts = ObservedMasterState::from_files(data_dir, Backend::BuiltIn).facts;
     let is_master =
         facts.has_joined || matches!(facts.recorded, Recorded::BuiltIn | Recorded::Unknown);
     if !is_master
@@ -84,7 +85,7 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     {
         return Err(possible_copy_error("this machine does not have the master's address"));
     }
-    survey.query_peers(true).await;
+    survey.query_peers(Query::Thorough).await;
     if survey.facts.is_copy || survey.facts.peers == Peers::Successor {
         return Ok(NOTHING_TO_DO);
     }
@@ -100,7 +101,7 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     };
     let others = Vec::from_iter(survey.responses.iter().filter(is_in_own_group).cloned());
     // A copied data directory must not remove its original from the Raft group. A copy is
-    // recognized by the path in `store.json`, but older versions of Skiff did not save that path.
+    // recognized by the path in `store.json`, but a stored file may lack that path.
     // Without the path, remove this master only if the other masters would otherwise have no
     // quorum.
     let is_known_original = is_running || is_joining || survey.own_record.path.is_some();
@@ -141,7 +142,8 @@ fn has_left(data_dir: &Path) -> bool {
 /// node in the same data directory are not changed. The caller must have locked the directory.
 pub async fn undo_join(data_dir: &Path) -> anyhow::Result<()> {
     leave(Master { data_dir, is_running: false }).await?;
-    former::move_store_to_former_dir(data_dir, true)?;
+    let replaces_keys = true;
+    former::move_store_to_former_dir(data_dir, replaces_keys)?;
     let files = ["pki", pki::URL_FILE, membership::FILE, record::FILE, RESTORING];
     files.iter().try_for_each(|name| disk::remove_durably(&data_dir.join(name)))?;
     Ok(())
@@ -187,7 +189,7 @@ async fn request_removal(survivors: &[&Client], id: u64) -> anyhow::Result<()> {
         let mut failures_in_a_row = 0;
         for client in survivors.iter().cycle() {
             let removed = peers::members(client, "DELETE", &format!("/{id}")).await;
-            match peers::members(client, "GET", "").await {
+            match peers::group_status(client).await {
                 Ok(status) if status.group.members.iter().all(|member| member.id != id) => {
                     return true;
                 }

@@ -17,12 +17,13 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 
 use crate::decision::Recorded;
+use crate::disk::record::Backend;
 use crate::survey::{ObservedMasterState, is_local_address};
 pub use addresses::{own_id, set_addresses};
 pub use leave::{leave, must_rejoin, undo_join};
 pub use recover::recover;
 pub use rejoin::Rejoin;
-pub use restore::{ETCD_FLAGS, KeySource, LabLayout, Restore};
+pub use restore::{ETCD_FLAGS, KeySource, LabLayout, Restore, RestoredKeys};
 
 /// The master that is being repaired.
 #[derive(Debug, Clone, Copy)]
@@ -50,7 +51,7 @@ const REJOIN_OTHERS_ADVICE: &str = "if the cluster has other masters, run `skiff
 
 /// Fails if no master has ever used this data directory.
 pub fn need_master(data_dir: &Path) -> anyhow::Result<()> {
-    let facts = ObservedMasterState::from_files(data_dir, false).facts;
+    let facts = ObservedMasterState::from_files(data_dir, Backend::BuiltIn).facts;
     ensure!(
         facts.recorded != Recorded::Nothing || facts.has_keys,
         "{} holds no master; run this command on a master, or give its --data-dir. A new \

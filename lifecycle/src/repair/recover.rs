@@ -5,8 +5,10 @@ use anyhow::Context;
 
 use super::{Master, Outcome, REJOIN_OTHERS_ADVICE, old_data_location_message};
 use crate::decision::{Intent, Plan};
+use crate::disk::keys::RaftGroup;
 use crate::disk::record::Record;
 use crate::disk::{self, FORCED, REPLACED, former, store_dir};
+use crate::peers::Query;
 use crate::survey::ObservedMasterState;
 
 /// Makes this master the only member of a new Raft group.
@@ -16,7 +18,7 @@ pub async fn recover(Master { data_dir, is_running }: Master<'_>) -> anyhow::Res
     else {
         return Ok(Outcome::NeedsStop);
     };
-    survey.query_peers(true).await;
+    survey.query_peers(Query::Thorough).await;
     if survey.decide_start_or_repair(Intent::Recover)? == Plan::Resume {
         return Ok(Outcome::Done(vec!["this master has a quorum; nothing to recover".into()]));
     }
@@ -26,7 +28,7 @@ pub async fn recover(Master { data_dir, is_running }: Master<'_>) -> anyhow::Res
     let former = former::save_copy_of_keys_and_database(data_dir)?;
     disk::remove_durably(&data_dir.join(FORCED))?;
     let keys = survey.keys.context("this master's keys are missing")?;
-    let store = keys.open_store(&store_dir(data_dir), true).await?;
+    let store = keys.open_store(&store_dir(data_dir), RaftGroup::ForceNew).await?;
     // Reset the revision that is saved in `store.json`. The recovered store derives its new
     // revision from the clock. If the clock is behind, the new revision may be lower than the saved
     // one.

@@ -16,13 +16,12 @@ use anyhow::Context;
 use super::{Master, Outcome, is_local_address, leave, old_data_location_message};
 use crate::decision::{Intent, Plan, Store};
 use crate::disk::membership::Membership;
-use crate::peers::{self, PeerResponse};
+use crate::peers::{self, PeerResponse, Query};
 use crate::survey::ObservedMasterState;
 use crate::{disk, join};
 
 /// The arguments of `skiff member rejoin`, together with the settings of the installed master.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Rejoin {
     /// The URLs of other masters, separated by commas. Without URLs, the command queries the
     /// masters that are recorded in the data directory.
@@ -59,7 +58,7 @@ impl Rejoin {
             }
             None => survey.add_former_peer_addresses(),
         }
-        survey.query_peers(true).await;
+        survey.query_peers(Query::Thorough).await;
         if survey.decide_start_or_repair(Intent::Rejoin)? == Plan::Resume {
             let done = "this master serves with a quorum; nothing to repair. To join another cluster, \
                  give that cluster's URL and --token";
@@ -123,7 +122,7 @@ impl Rejoin {
     ) -> anyhow::Result<PeerResponse> {
         if let Some(keys) = &survey.keys
             && let Some(response) =
-                peers::query_masters(keys, &[url.to_owned()].into(), true).await.pop()
+                peers::query_masters(keys, &[url.to_owned()].into(), Query::Thorough).await.pop()
         {
             return Ok(PeerResponse { is_given_by_user: true, ..response });
         }
@@ -131,7 +130,7 @@ impl Rejoin {
             "that master does not answer, or has other keys than this master; to join another \
              cluster, add --token with a token from `skiff token create --master` on that master",
         )?;
-        peers::query_master_with_token(url, token, true).await
+        peers::query_master_with_token(url, token, Query::Thorough).await
     }
 
     /// Chooses this master's listening address for its next start, and checks that nothing listens

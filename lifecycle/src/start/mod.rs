@@ -18,10 +18,11 @@ use tracing::warn;
 
 use crate::decision::{Flags, Intent, Join, Peers, Plan, Recorded};
 use crate::disk::membership::{Membership, hash_token};
-use crate::disk::record::Record;
+use crate::disk::record::{Backend, Record};
 use crate::disk::{self, FORCED, store_dir};
+use crate::join;
+use crate::peers::{self, Query};
 use crate::survey::ObservedMasterState;
-use crate::{join, peers};
 pub use settings::{Opened, Settings};
 
 /// Bootstraps, joins or resumes a cluster, and returns the master's keys and open store. If the
@@ -34,10 +35,11 @@ pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
     // Check the condition of the store, to decide whether this master may start. This check cannot
     // rely on a quorum. The other masters reach the store only through the API server, which is not
     // running yet.
-    let mut survey = ObservedMasterState::from_files(data_dir, flags.uses_etcd);
+    let backend = if flags.uses_etcd { Backend::Etcd } else { Backend::BuiltIn };
+    let mut survey = ObservedMasterState::from_files(data_dir, backend);
     if survey.facts.recorded == Recorded::Etcd && !disk::has_cluster(data_dir) {
-        // An old version of Skiff did not write `store.json`, so write that file now. If that
-        // fails, the next start tries again.
+        // This master uses etcd, but has no `store.json`, so write that file now. If that fails,
+        // the next start tries again.
         let _ = survey.own_record.save(data_dir);
     }
     survey.facts.has_pods = settings.runs_node && disk::has_pods(data_dir);
@@ -111,7 +113,7 @@ pub async fn watch(
             }
             Ok(()) = successor_rx.changed() => {
                 let Some(successor) = *successor_rx.borrow() else { continue };
-                let mut survey = ObservedMasterState::from_files(&data_dir, false);
+                let mut survey = ObservedMasterState::from_files(&data_dir, Backend::BuiltIn);
                 survey.mark_as_replaced_by_newer_group(&successor.to_string());
                 if let Err(refused) = survey.decide_start_or_repair(Intent::Start(Flags::default())) {
                     return refused.into();
@@ -187,11 +189,11 @@ async fn query_peers_at_start(
         .filter(|_| queries_join_urls)
         .map(join::expand_url_list)
         .unwrap_or_default();
-    let named = settings
-        .token
-        .iter()
-        .flat_map(|token| urls.iter().map(|url| peers::query_master_with_token(url, token, false)));
-    let ((), named) = tokio::join!(survey.query_peers(flags.forces), join_all(named));
+    let named = settings.token.iter().flat_map(|token| {
+        urls.iter().map(|url| peers::query_master_with_token(url, token, Query::Quick))
+    });
+    let query = if flags.forces { Query::Thorough } else { Query::Quick };
+    let ((), named) = tokio::join!(survey.query_peers(query), join_all(named));
     survey.add_responses(named.into_iter().flatten().collect());
     if let Some(successor) =
         survey.decisive_response.clone().filter(|_| survey.facts.peers == Peers::Successor)
@@ -238,7 +240,7 @@ async fn join_cluster(settings: &Settings) -> anyhow::Result<()> {
 
 /// Adds advice about the right repair to an error of the store.
 fn add_repair_advice(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
-    let mut survey = ObservedMasterState::from_files(data_dir, false);
+    let mut survey = ObservedMasterState::from_files(data_dir, Backend::BuiltIn);
     let store_error = match to_repairable_error(error, data_dir) {
         Ok(store_error) => store_error,
         Err(other_error) => return other_error,

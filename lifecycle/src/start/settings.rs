@@ -24,7 +24,6 @@ use crate::ranges::{Ranges, Wanted};
 const HISTORY_MEMORY_DIVISOR: u64 = 32;
 
 /// The settings with which a master starts.
-#[non_exhaustive]
 pub struct Settings {
     /// The API server's settings, except the address ranges.
     pub api: Config,
@@ -60,7 +59,6 @@ pub struct Settings {
 }
 
 /// The settings, keys and open store that the API server needs to start.
-#[non_exhaustive]
 pub struct Opened {
     /// The API server's settings, including the cluster's address ranges.
     pub api: Config,
@@ -109,7 +107,7 @@ impl Settings {
         let record = Record::read(data_dir);
         let key =
             pki::encryption_key(data_dir).context("cannot read the key that encrypts secrets")?;
-        let decryption_keys = pki::read_key_history(&pki::dir(data_dir))?;
+        let others = pki::read_key_history(&pki::dir(data_dir))?;
         let pki = skiff_apiserver::open_pki(&api, &self.addresses)?;
         if let Some((endpoints, tls)) = self.etcd.clone() {
             let failed = format!(
@@ -118,7 +116,7 @@ impl Settings {
             );
             let config = EtcdConfig {
                 tls,
-                decryption_keys,
+                decryption_keys: others,
                 reserves_empty_etcd: record.is_none(),
                 ..EtcdConfig::new(endpoints, key)
             };
@@ -136,7 +134,7 @@ impl Settings {
             peers: Some(PeerConfig { contact, tls: pki.peer_client_config()?, moved }),
             joined_as: Membership::read(data_dir)?.map(|saved| saved.id),
             force_new_group,
-            decryption_keys,
+            decryption_keys: others,
             election_timeout: self.election_timeout,
             ..StoreConfig::new(store_dir(data_dir), key)
         };

@@ -31,7 +31,7 @@ use skiff_api::volume_transfer::{Report, TRANSFER, Transfer, blocked, url};
 use super::local::LocalProvisioner;
 use super::{bound, bound_claim_uid};
 use crate::framework::context::Context;
-use crate::framework::error::{ApiErrorContext, Error, chain, ignore_missing_object, is_not_found};
+use crate::framework::error::{ApiErrorContext, Error, chain, ignore_missing_object};
 use crate::framework::events::Severity::{self, Normal, Warning};
 use crate::framework::indexes::{claim_key, index_key_for_claim_ref};
 use crate::framework::meta::{self, Key};
@@ -278,14 +278,8 @@ impl VolumePreparationController {
         let request = Request::put(url + more_query);
         let request =
             request.body(Vec::new()).map_err(|error| Error::Invalid(error.to_string()))?;
-        match self.context.client.request_text(request).await {
-            Err(error) if is_not_found(&error) => Err(Error::Unfinished(format!(
-                "node {node} cannot limit the size of volumes or clone them; upgrade its agent"
-            ))),
-            response => response
-                .map(Some)
-                .with_action_context(|| format!("prepare volume {name} on node {node}")),
-        }
+        let response = self.context.client.request_text(request).await;
+        response.map(Some).with_action_context(|| format!("prepare volume {name} on node {node}"))
     }
 
     async fn fetch_volume(&self, name: &str) -> Result<Option<PersistentVolume>, Error> {

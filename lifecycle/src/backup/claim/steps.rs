@@ -19,7 +19,9 @@ use crate::backup::archive::TarMember;
 use crate::backup::catalog::{Catalog, volume_name_of_claim};
 use crate::backup::volumes::origin::Origin;
 use crate::backup::volumes::replacement::Facts;
-use crate::backup::volumes::{self, Agent, RESTORED_FROM, attempt, relocate, unmark, update};
+use crate::backup::volumes::{
+    self, Agent, RESTORED_FROM, TransferFailure, attempt, relocate, unmark, update,
+};
 
 /// The restore of one claim that has passed all checks.
 pub(super) struct ClaimRestore<'a> {
@@ -342,19 +344,22 @@ async fn import_with_retries(
         && archive.verify_checksum(&|_| {})? < empty.len() as u64;
 
     let mut pauses = Delays::new(Duration::from_millis(250), Duration::from_secs(4)).take(8);
-    let may_enlarge = transfer.to_string().contains("backup-");
-    // Retry the import after two kinds of errors. "still uses" is temporary, because a pod's mounts
-    // remain for a moment after the pod is deleted. "No space" is temporary if the agent may
-    // enlarge the volume's file system.
-    let is_temporary =
-        |text: String| text.contains("still uses") || may_enlarge && text.contains("No space");
+    let may_enlarge =
+        matches!(transfer, Transfer::Import { attempt } if attempt.starts_with("backup-"));
+    // Retry the import after two kinds of failures. A pod's mounts remain for a moment after the
+    // pod is deleted. A lack of space is temporary if the agent may enlarge the volume's file
+    // system.
+    let is_temporary = |error: &anyhow::Error| {
+        let Some(failure) = error.downcast_ref::<TransferFailure>() else { return false };
+        failure.is_volume_in_use() || (may_enlarge && failure.is_lack_of_space())
+    };
     loop {
         let progress = Progress::on_terminal(archive.length);
         let content: Box<dyn tokio::io::AsyncRead + Unpin> =
             if was_unused { Box::new(&empty[..]) } else { Box::new(archive.open_for_import()?) };
         let sent = agent.import(transfer, overwrite, content, &|bytes| progress.show(bytes)).await;
         match (sent, pauses.next()) {
-            (Err(error), Some(pause)) if is_temporary(error.to_string()) => {
+            (Err(error), Some(pause)) if is_temporary(&error) => {
                 tokio::time::sleep(pause).await;
             }
             (sent, _) => return sent,

@@ -26,6 +26,28 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A callback that receives the number of bytes that have been transferred so far.
 type ProgressCallback<'a> = &'a (dyn Fn(u64) + Sync);
 
+/// A failure that an agent has reported at the end of a transfer.
+#[derive(Debug, thiserror::Error)]
+#[error("node {node}: {cause}")]
+pub(crate) struct TransferFailure {
+    node: String,
+    cause: String,
+}
+
+// An agent's report contains only the text of the cause, and the agents of 0.1.6 must be understood
+// during a rolling upgrade. So these two phrases are part of the protocol.
+impl TransferFailure {
+    /// Whether a pod still has the volume mounted.
+    pub(crate) fn is_volume_in_use(&self) -> bool {
+        self.cause.contains("still uses")
+    }
+
+    /// Whether the files do not fit into the volume, or on the node's disk.
+    pub(crate) fn is_lack_of_space(&self) -> bool {
+        self.cause.contains("No space")
+    }
+}
+
 /// A client for the agent of one node. All its requests are about one volume.
 pub struct Agent {
     client: Client,
@@ -117,7 +139,7 @@ impl Agent {
         let bytes = written + last.len() as u64;
         match serde_json::from_slice(report) {
             Ok(Report::Done(sent)) if sent == bytes => {}
-            Ok(Report::Failed(why)) => bail!("node {}: {why}", self.node),
+            Ok(Report::Failed(cause)) => bail!(TransferFailure { node: self.node.clone(), cause }),
             _ => return Err(self.connection_lost_error()),
         }
         // The agent's final status report has been removed from the data. The bytes before it are
@@ -195,7 +217,9 @@ impl Agent {
                 Ok(Report::Progress(bytes)) => progress(bytes),
                 Ok(Report::Done(bytes)) => return Ok(Some(bytes)),
                 Ok(Report::Kept) => return Ok(None),
-                Ok(Report::Failed(why)) => bail!("node {}: {why}", self.node),
+                Ok(Report::Failed(cause)) => {
+                    bail!(TransferFailure { node: self.node.clone(), cause })
+                }
                 _ => break,
             }
         }
@@ -207,10 +231,8 @@ impl Agent {
         let response = timeout(SILENCE_TIMEOUT, self.client.send(request))
             .await
             .map_err(|_| self.connection_lost_error())??;
-        match response.status().as_u16() {
-            101 | 200 => return Ok(response),
-            404 => bail!("node {} cannot transfer volumes; upgrade Skiff there", self.node),
-            _ => {}
+        if matches!(response.status().as_u16(), 101 | 200) {
+            return Ok(response);
         }
         // An error from the API server is a `Status` object, but an error from the agent is plain
         // text.

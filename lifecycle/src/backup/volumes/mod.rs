@@ -21,6 +21,7 @@ use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer};
 use skiff_client::Api;
 
 pub use agent::Agent;
+pub(crate) use agent::TransferFailure;
 pub use endangered::Endangered;
 pub(crate) use endangered::{reclaim_policy, was_kept_after_claim_deletion};
 pub use holds::wait_for_removed_pods;

@@ -33,8 +33,7 @@ pub fn node_named<'a>(nodes: &'a [Node], name: &str) -> anyhow::Result<&'a Node>
     found.with_context(|| format!("there is no node {name:?}"))
 }
 
-/// Returns the names of the volumes on a node's disk. Returns `None` if the node does not respond,
-/// or if its agent is too old to support this request.
+/// Returns the names of the volumes on a node's disk. Returns `None` if the node does not respond.
 pub async fn names(client: &Client, node: &Node) -> Option<Vec<String>> {
     if !is_ready(node) || is_hollow(node) {
         return None;

@@ -10,7 +10,6 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::{Client, ResourceExt};
-use skiff_api::quantity::Quantity;
 use skiff_api::volume_transfer::url;
 use skiff_client::Api;
 use skiff_util::files::progress::size;
@@ -18,8 +17,8 @@ use skiff_util::files::progress::size;
 use super::nodes::{accepts_volumes_and_pods, get_text_with_timeout};
 
 /// Returns the nodes that accept `pods` and are allowed by all StorageClasses in `classes`. The
-/// node with the most free disk space comes first. An older agent does not report its free space,
-/// so the size of its whole disk is used instead.
+/// node with the most free disk space comes first. Nodes that do not report their free space come
+/// last.
 pub async fn targets<'a>(
     client: &Client,
     nodes: &'a [Node],
@@ -40,7 +39,6 @@ pub async fn targets<'a>(
     let rooms = join_all(candidates.iter().map(|node| query_free_bytes(client, node, "new"))).await;
     let mut ranked = std::collections::BTreeMap::new();
     for (node, room) in candidates.into_iter().zip(rooms) {
-        let room = room.or_else(|| disk_capacity(node));
         // Compare the free space in steps of 4 MiB. Nodes that share one disk, as in a lab, report
         // slightly different values, because the disk is written between their responses.
         ranked.insert((Reverse(room.map(|bytes| bytes >> 22)), node.name_any()), node);
@@ -71,11 +69,6 @@ pub async fn check_room(
 
 async fn query_free_bytes(client: &Client, node: &Node, volume: &str) -> Option<u64> {
     get_text_with_timeout(client, url(&node.name_any(), volume, "/room", None)).await?.parse().ok()
-}
-
-fn disk_capacity(node: &Node) -> Option<u64> {
-    let disk = node.status.as_ref()?.capacity.as_ref()?.get("ephemeral-storage")?;
-    disk.0.parse::<Quantity>().ok()?.bytes().try_into().ok()
 }
 
 fn class_allows_node(class: &StorageClass, node: &Node) -> bool {

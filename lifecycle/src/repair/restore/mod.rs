@@ -23,8 +23,9 @@ use super::{Master, Outcome, REJOIN_OTHERS_ADVICE, leave, old_data_location_mess
 use crate::access::Plan;
 use crate::decision::{Intent, Recorded, Store};
 use crate::disk::membership::{self, FIRST_MEMBER_ID, Membership};
-use crate::disk::record::Record;
+use crate::disk::record::{Backend, Record};
 use crate::disk::{self, former, keys, recovery_key, store_dir};
+use crate::peers::Query;
 use crate::survey::ObservedMasterState;
 pub use new_keys::LabLayout;
 use new_keys::{Findings, KeyReplacement};
@@ -51,34 +52,28 @@ pub struct Restore {
     replacement: Option<KeyReplacement>,
 }
 
+/// The keys that a cluster has after a restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RestoredKeys {
+    /// The cluster keeps the keys that it had.
+    Original,
+    /// The restore replaces all keys (`--new-keys`). If the user has given no key, and the data
+    /// directory has none that fits, the Secrets are left out.
+    New,
+}
+
 impl Restore {
     /// Verifies the data to restore, and finds the keys that decrypt it. `file` is a backup file,
     /// or a directory with an old store from an earlier repair (see [`former`]). This changes
     /// nothing in the data directory, except that it may finish an interrupted move of an old
     /// store.
-    pub async fn open(file: &Path, keys: KeySource<'_>, data_dir: &Path) -> anyhow::Result<Self> {
-        Self::open_source(file, keys, data_dir, false).await
-    }
-
-    /// Works like [`Self::open`], but the restore replaces all keys of the cluster. If the user has
-    /// given no key, and the data directory has none that fits, the Secrets are left out.
-    pub async fn open_with_new_keys(
+    pub async fn open(
         file: &Path,
         keys: KeySource<'_>,
+        cluster_keys: RestoredKeys,
         data_dir: &Path,
     ) -> anyhow::Result<Self> {
-        let mut restore = Self::open_source(file, keys, data_dir, true).await?;
-        restore.arguments += " --new-keys";
-        restore.replacement = Some(KeyReplacement::generate(&restore.source)?);
-        Ok(restore)
-    }
-
-    async fn open_source(
-        file: &Path,
-        keys: KeySource<'_>,
-        data_dir: &Path,
-        makes_new_keys: bool,
-    ) -> anyhow::Result<Self> {
+        let makes_new_keys = cluster_keys == RestoredKeys::New;
         let aside = data_dir.join(file);
         let file = if !file.exists() && file.starts_with("former") { &aside } else { file };
         let flag = match keys {
@@ -87,8 +82,13 @@ impl Restore {
             KeySource::RecoveryKey(key) => format!(" --recovery-key {}", quote(key)),
         };
         let source = RestoreSource::open(file, keys, data_dir, makes_new_keys).await?;
-        let arguments = quote(file) + &flag;
-        Ok(Self { replaces: false, starts: false, arguments, lab: None, source, replacement: None })
+        let mut arguments = quote(file) + &flag;
+        let mut replacement = None;
+        if makes_new_keys {
+            arguments += " --new-keys";
+            replacement = Some(KeyReplacement::generate(&source)?);
+        }
+        Ok(Self { replaces: false, starts: false, arguments, lab: None, source, replacement })
     }
 
     /// Checks whether the restore is allowed. If the master is stopped, this also performs the
@@ -246,7 +246,7 @@ impl Restore {
         changes_cluster: bool,
     ) -> ObservedMasterState<'a> {
         let Master { data_dir, is_running } = master;
-        let mut survey = ObservedMasterState::from_files(data_dir, false);
+        let mut survey = ObservedMasterState::from_files(data_dir, Backend::BuiltIn);
         if !self.starts {
             return survey;
         }
@@ -279,10 +279,10 @@ impl Restore {
         if !returns_to_former_cluster
             && survey.keys.as_ref().and_then(ca_key) != backup_keys.and_then(ca_key)
         {
-            survey.query_peers(true).await;
+            survey.query_peers(Query::Thorough).await;
         }
         if let Some(backup_keys) = backup_keys {
-            survey.query_peers_using_cluster_keys(backup_keys, true).await;
+            survey.query_peers_using_cluster_keys(backup_keys, Query::Thorough).await;
         }
         survey
     }

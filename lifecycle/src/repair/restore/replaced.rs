@@ -15,7 +15,7 @@ use skiff_store::Snapshot;
 use super::source::RestoreSource;
 use crate::access::{Later, Plan};
 use crate::decision::Store;
-use crate::disk::keys::ClusterKeys;
+use crate::disk::keys::{ClusterKeys, RaftGroup};
 use crate::disk::record::Record;
 use crate::disk::{self, former, store_dir};
 
@@ -156,7 +156,7 @@ async fn read_store_copy(
     // A store normally applies its Raft log only when it has a quorum, which this copy can never
     // get. So open the copy as a new Raft group with one member, which applies the whole log at
     // once.
-    let store = keys.open_store(copy, true).await?;
+    let store = keys.open_store(copy, RaftGroup::ForceNew).await?;
     let cluster_id = Stamp::of(&store).map(|stamp| stamp.cluster);
     let state = store.snapshot();
     // The snapshot of the data is in memory now, so ignore any error while closing the temporary

@@ -6,7 +6,6 @@
 use std::io::Write as _;
 use std::path::Path;
 
-use crate::backup::Verified;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use skiff_api::cluster_settings::{self, ClusterSettings};
@@ -17,7 +16,8 @@ use skiff_store::BackupError;
 use tempfile::TempDir;
 
 use super::old_keys::{OldKeys, can_decrypt, merge_keys, missing_key_advice};
-use crate::disk::keys::ClusterKeys;
+use crate::backup::Verified;
+use crate::disk::keys::{ClusterKeys, RaftGroup};
 use crate::disk::{self, former, store_dir};
 use crate::join::DEFAULT_PORT;
 
@@ -206,7 +206,7 @@ async fn make_backup_from_old_store(
     let dir = store_dir(scratch.path());
     former::copy_essential_store_files(&store_dir(aside), &dir)
         .context("cannot copy the former store to $TMPDIR, where the restore reads it")?;
-    let store = keys.open_store(&dir, true).await?;
+    let store = keys.open_store(&dir, RaftGroup::ForceNew).await?;
     let mut file = std::fs::File::create(scratch.path().join(TEMPORARY_BACKUP_PATH))?;
     for piece in store.backup().await? {
         file.write_all(&piece?)?;

@@ -11,7 +11,7 @@ use skiff_store::{Draft, Key, Txn, Write};
 use tempfile::TempDir;
 
 use super::*;
-use crate::disk::keys::ClusterKeys;
+use crate::disk::keys::{ClusterKeys, RaftGroup};
 
 const TOKEN: &str = "/core/secrets/kube-system/bootstrap-token-abcdef";
 
@@ -34,7 +34,7 @@ async fn open_test_store(dir: &Path) -> skiff_store::Store {
     ClusterKeys::read(&pki::dir(dir))
         .unwrap()
         .unwrap()
-        .open_store(&store_dir(dir), false)
+        .open_store(&store_dir(dir), RaftGroup::Keep)
         .await
         .unwrap()
 }
@@ -51,8 +51,13 @@ async fn restore(
     pki: Option<&Path>,
     replaces: bool,
 ) -> anyhow::Result<Outcome> {
-    let mut restore =
-        Restore::open(file, pki.map_or(KeySource::Own, KeySource::Pki), data_dir).await?;
+    let mut restore = Restore::open(
+        file,
+        pki.map_or(KeySource::Own, KeySource::Pki),
+        RestoredKeys::Original,
+        data_dir,
+    )
+    .await?;
     restore.replaces = replaces;
     restore.run(Master { data_dir, is_running: false }).await
 }
@@ -213,7 +218,9 @@ async fn a_node_that_was_taken_down_keeps_its_name_if_the_backup_has_that_node()
     store.close().await.unwrap();
     fs::write(dir.join("backup"), file).unwrap();
 
-    let restore = Restore::open(&dir.join("backup"), KeySource::Own, dir).await.unwrap();
+    let restore = Restore::open(&dir.join("backup"), KeySource::Own, RestoredKeys::Original, dir)
+        .await
+        .unwrap();
     fs::create_dir(dir.join("agent")).unwrap();
     for (last, expected) in [("worker", Some("worker")), ("trial", None)] {
         fs::write(dir.join("agent/last-node-name"), last).unwrap();
@@ -260,7 +267,10 @@ async fn the_recovery_key_of_a_replaced_cluster_is_not_offered() {
     let offered_file = dir.join(TAKE_AWAY_FILE);
     let offered_key = RecoveryKey::create(&offered_file).unwrap();
     let other_key = RecoveryKey::create(&dir.join("other.key")).unwrap();
-    let mut restore = Restore::open(&dir.join("backup"), KeySource::Own, dir).await.unwrap();
+    let mut restore =
+        Restore::open(&dir.join("backup"), KeySource::Own, RestoredKeys::Original, dir)
+            .await
+            .unwrap();
     for (name, backup_key, changes_cluster, is_offered) in [
         ("the offered key opens the backup", &offered_key, true, true),
         ("an older backup of the same cluster", &other_key, false, true),
@@ -277,7 +287,10 @@ async fn a_restore_does_not_make_its_key_the_users_choice() {
     let data = data_dir_with_backup("own").await;
     let dir = data.path();
     let key = RecoveryKey::create(&dir.join("given.key")).unwrap();
-    let mut restore = Restore::open(&dir.join("backup"), KeySource::Own, dir).await.unwrap();
+    let mut restore =
+        Restore::open(&dir.join("backup"), KeySource::Own, RestoredKeys::Original, dir)
+            .await
+            .unwrap();
     restore.source.recovery_key = Some(key.clone());
     restore.restore_recovery_key(dir, true).unwrap();
     assert!(RecoveryKey::of_master(dir).unwrap().as_ref() == Some(&key));

@@ -7,8 +7,9 @@ use skiff_store::Txn;
 use tempfile::TempDir;
 
 use super::*;
+use crate::disk::keys::RaftGroup;
 use crate::disk::{former, keys, store_dir};
-use crate::repair::{KeySource, Master, Outcome, Restore};
+use crate::repair::{KeySource, Master, Outcome, Restore, RestoredKeys};
 
 const PASSWORD: &str = "/core/secrets/shop/password";
 const ACCOUNT_TOKEN: &str = "/core/secrets/shop/ci";
@@ -79,12 +80,13 @@ async fn master_with_backup() -> (TempDir, PathBuf) {
 
 async fn open_store(dir: &Path) -> skiff_store::Store {
     let keys = ClusterKeys::read(&pki::dir(dir)).unwrap().unwrap();
-    keys.open_store(&store_dir(dir), false).await.unwrap()
+    keys.open_store(&store_dir(dir), RaftGroup::Keep).await.unwrap()
 }
 
 /// Restores with new keys, and returns the output and the restored data.
 async fn restore(backup: &Path, data_dir: &Path, replaces: bool) -> (String, Snapshot) {
-    let mut restore = Restore::open_with_new_keys(backup, KeySource::Own, data_dir).await.unwrap();
+    let mut restore =
+        Restore::open(backup, KeySource::Own, RestoredKeys::New, data_dir).await.unwrap();
     restore.replaces = replaces;
     let outcome = restore.run(Master { data_dir, is_running: false }).await.unwrap();
     let Outcome::Done(lines) = outcome else { panic!("{outcome:?}") };
@@ -102,7 +104,10 @@ fn read_object(state: &Snapshot, key: &str) -> Value {
 async fn without_a_key_only_the_secrets_are_lost() {
     let (_old, backup) = master_with_backup().await;
     let new = TempDir::new().unwrap();
-    let refusal = Restore::open(&backup, KeySource::Own, new.path()).await.err().unwrap();
+    let refusal = Restore::open(&backup, KeySource::Own, RestoredKeys::Original, new.path())
+        .await
+        .err()
+        .unwrap();
     assert!(refusal.to_string().contains("--new-keys"), "{refusal}");
 
     let (output, state) = restore(&backup, new.path(), false).await;
@@ -205,7 +210,8 @@ async fn a_wrong_key_does_not_cost_the_secrets() {
     let (old, backup) = master_with_backup().await;
     let wrong = old.path().join("wrong.key");
     RecoveryKey::create(&wrong).unwrap();
-    let opened = Restore::open_with_new_keys(&backup, KeySource::RecoveryKey(&wrong), old.path());
+    let opened =
+        Restore::open(&backup, KeySource::RecoveryKey(&wrong), RestoredKeys::New, old.path());
     let refusal = opened.await.err().unwrap().to_string();
     assert!(refusal.contains("needs the recovery key"), "{refusal}");
 }
