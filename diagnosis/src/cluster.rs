@@ -5,7 +5,6 @@
 //! "scheduled" or "ready". It records this as a store revision.
 
 use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use k8s_openapi::Resource;
@@ -56,9 +55,8 @@ pub struct Cluster {
     objects: BTreeMap<Key, Arc<Object>>,
     /// The kinds of objects that the user may not read. This cache does not contain them.
     hidden_kinds: Vec<Kind>,
-    /// Supplies the objects that only advice needs. The wrapper keeps `Cluster` unwind-safe, which
-    /// is correct because a reader changes nothing.
-    reader: Option<AssertUnwindSafe<Box<dyn ObjectReader>>>,
+    /// Supplies the objects that only advice needs.
+    reader: Option<Box<dyn ObjectReader>>,
 }
 
 impl Cluster {
@@ -78,7 +76,7 @@ impl Cluster {
     /// Lets traces read further objects through `reader`, so that their advice can name the values
     /// that the cluster has.
     pub fn set_reader(&mut self, reader: Box<dyn ObjectReader>) {
-        self.reader = Some(AssertUnwindSafe(reader));
+        self.reader = Some(reader);
     }
 
     /// Returns whether the reader supplies the objects of the type `T` in `namespace`.

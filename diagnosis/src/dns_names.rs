@@ -3,7 +3,6 @@
 
 /// One possible meaning of a host name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Meaning<'a> {
     /// The host name of one pod behind the Service, such as `db-0` in `db-0.db`.
     pub member: Option<&'a str>,

@@ -82,6 +82,29 @@ pub struct Sockets {
     of_node: bool,
 }
 
+/// The reason why a pod's listening sockets are unknown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SocketsUnknown<'a> {
+    /// The pod's node was not asked.
+    #[error("the pod's node was not queried")]
+    NotQueried,
+    /// The request to the pod's node has failed for this reason.
+    #[error("{0}")]
+    RequestFailed(&'a str),
+    /// The node's response does not mention the pod.
+    #[error("the pod's node has not reported on this pod")]
+    NotReported,
+    /// The node cannot inspect the pod's sockets, and has given this reason.
+    #[error("{0}")]
+    Hidden(&'a str),
+    /// The pod has changed since its node was asked.
+    #[error("the pod has just changed")]
+    Outdated,
+    /// The port in question uses SCTP.
+    #[error("Skiff does not read SCTP sockets")]
+    Sctp,
+}
+
 /// Says whether a pod can be reached at one port of its IP address. This requires a socket that
 /// listens there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,12 +135,15 @@ pub struct Listening {
 }
 
 impl Listening {
-    /// Checks whether one of a pod's `sockets` listens on `address`. If `sockets` is an `Err`, it
-    /// contains the reason why the sockets are unknown.
-    pub fn new(sockets: Result<&Sockets, &str>, protocol: &str, address: SocketAddr) -> Self {
+    /// Checks whether one of a pod's `sockets` listens on `address`.
+    pub fn new(
+        sockets: Result<&Sockets, SocketsUnknown<'_>>,
+        protocol: &str,
+        address: SocketAddr,
+    ) -> Self {
         let sockets = match sockets {
             Ok(sockets) => sockets,
-            Err(reason) => return Self { reason: reason.into(), ..Self::default() },
+            Err(reason) => return Self { reason: reason.to_string(), ..Self::default() },
         };
         let reach = sockets.reach(protocol, address.port().into(), &address.ip().to_string());
         Self {
@@ -155,18 +181,18 @@ impl Facts {
     }
 
     /// Returns the listening sockets of a pod, or the reason why they are unknown or outdated.
-    pub(crate) fn current_sockets_of(&self, pod: &Object) -> Result<&Sockets, &str> {
+    pub(crate) fn current_sockets_of(&self, pod: &Object) -> Result<&Sockets, SocketsUnknown<'_>> {
         let sockets = self.sockets_of(&pod.spec.node_name, &pod.metadata.uid)?;
-        self.current_facts_of(pod).map(|_| sockets).ok_or("the pod has just changed")
+        self.current_facts_of(pod).map(|_| sockets).ok_or(SocketsUnknown::Outdated)
     }
 
     /// Returns the sockets that `node` has reported for the pod with this UID, or the reason why
     /// the node has reported none.
-    pub fn sockets_of(&self, node: &str, uid: &str) -> Result<&Sockets, &str> {
-        let response = self.0.get(node).ok_or("the pod's node was not queried")?;
-        let pods = response.as_ref().map_err(String::as_str)?;
-        let facts = pods.get(uid).ok_or("the pod's node has not reported on this pod")?;
-        facts.sockets.as_ref().ok_or(&facts.unseen)
+    pub fn sockets_of(&self, node: &str, uid: &str) -> Result<&Sockets, SocketsUnknown<'_>> {
+        let response = self.0.get(node).ok_or(SocketsUnknown::NotQueried)?;
+        let pods = response.as_ref().map_err(|cause| SocketsUnknown::RequestFailed(cause))?;
+        let facts = pods.get(uid).ok_or(SocketsUnknown::NotReported)?;
+        facts.sockets.as_ref().ok_or(SocketsUnknown::Hidden(&facts.unseen))
     }
 }
 

@@ -57,8 +57,8 @@ struct Served {
     name: String,
     /// The number of responses in each HTTP status class, from 1xx to 5xx.
     classes: [u64; 5],
-    /// The most recent responses for this route. An older version of the gateway does not report
-    /// them.
+    /// The most recent responses for this route. The agent sends null if the gateway's report
+    /// lacks them.
     recent: Option<Vec<Answer>>,
 }
 

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::tests::put_object;
 use super::workload_tests::{last_step_of_pod_trace, put_pod};
-use super::{Answers, Diagnosis, Scope, State, Trace};
+use super::{Answers, Diagnosis, Scope, Stage, State, Step, Trace};
 use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
 
@@ -154,9 +154,8 @@ fn the_instance_in_trouble_gets_an_excerpt_beside_its_step() {
         let excerpt = sent.trace.steps.iter().find_map(|step| sent.logs.get(&step.id));
         assert_eq!(excerpt.map(|excerpt| excerpt.previous), previous, "{name}");
         if *state != running {
-            // Released clients find the log to read by parsing the advice. The advice must refer to
-            // the same log as the excerpt.
-            let advised = sent.trace.steps.iter().find_map(|step| step.log());
+            // The advice must refer to the same log as the excerpt.
+            let advised = sent.trace.steps.iter().find_map(advised_log);
             assert_eq!(advised, previous.map(|previous| ("c", previous)), "{name}");
         }
         assert!(!format!("{:?}", sent.trace).contains("swordfish"), "{name}");
@@ -164,4 +163,14 @@ fn the_instance_in_trouble_gets_an_excerpt_beside_its_step() {
         assert_eq!(serde_json::from_str::<Diagnosis>(&text).unwrap(), sent);
         assert_eq!(serde_json::from_str::<Trace>(&text).unwrap(), sent.trace);
     }
+}
+
+/// Parses the `skiffctl logs` command in a step's advice. Returns the container's name, and whether
+/// the command asks for the log of the container's previous run.
+fn advised_log(step: &Step) -> Option<(&str, bool)> {
+    let is_about_container = matches!(step.stage, Stage::Container | Stage::Probe);
+    let advice = step.advice.as_deref().filter(|_| is_about_container)?;
+    let (_, command) = advice.split_once("skiffctl logs ")?;
+    let container = command.split_once(" -c ")?.1.split([' ', ')']).next()?;
+    Some((container, command.contains("--previous")))
 }

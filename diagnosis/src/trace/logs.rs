@@ -14,7 +14,6 @@ use crate::object::{ContainerStatus, Object};
 
 /// A trace together with excerpts of container logs. The API server sends this to clients.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Diagnosis {
     /// The report of `skiffctl trace`, without the container logs.
     #[serde(flatten)]
@@ -35,7 +34,6 @@ pub struct Diagnosis {
 /// The lines of a container's log that best explain why the container failed or is waiting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Excerpt {
     /// The container's name.
     pub container: String,

@@ -1,19 +1,16 @@
-//! Encodes the states and stages of a trace in JSON, in a form that released clients can still
-//! read.
+//! Encodes the states and stages of a trace in the JSON that the manual shows.
 //!
-//! Released clients reject enum values that they do not know. A newer value is therefore sent as
-//! the most similar released value, together with a boolean field. Newer clients use this field to
-//! restore the real value.
+//! Scripts and clients rely on a fixed set of values in the fields `state` and `stage`. A finer
+//! value is therefore sent as the most similar value of that set, together with a boolean field.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Stage, State};
 
-/// Defines a module for `#[serde(with = ...)]` that keeps an enum readable for older clients, which
-/// do not know the variant `$new`. The module serializes `$new` as the older variant `$released`,
-/// and sets the additional boolean field `$flag`. Newer clients see that field and restore `$new`.
+/// Defines a module for `#[serde(with = ...)]`, which sends the variant `$finer` as the variant
+/// `$sent` and sets the boolean field `$flag`. Deserializing restores `$finer`.
 macro_rules! flagged {
-    ($module:ident, $field:ident: $type:ident, $new:ident => $released:ident + $flag:ident) => {
+    ($module:ident, $field:ident: $type:ident, $finer:ident => $sent:ident + $flag:ident) => {
         pub(super) mod $module {
             use super::*;
 
@@ -29,14 +26,14 @@ macro_rules! flagged {
                 value: &$type,
                 serializer: S,
             ) -> Result<S::Ok, S::Error> {
-                let $flag = *value == $type::$new;
-                let $field = if $flag { $type::$released } else { *value };
+                let $flag = *value == $type::$finer;
+                let $field = if $flag { $type::$sent } else { *value };
                 Sent { $field, $flag }.serialize(serializer)
             }
 
             pub(crate) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<$type, D::Error> {
                 let sent = Sent::deserialize(from)?;
-                Ok(if sent.$flag { $type::$new } else { sent.$field })
+                Ok(if sent.$flag { $type::$finer } else { sent.$field })
             }
         }
     };
@@ -44,7 +41,7 @@ macro_rules! flagged {
 
 flagged!(stage, stage: Stage, Socket => Endpoint + socket);
 flagged!(step_state, state: State, Unchecked => Waiting + unchecked);
-// If the overall result of a report is `Unchecked` (some information is missing), older clients
-// receive `Done`, not `Waiting`. Scripts wait for `Done`, and would wait forever if the information
+// If the overall result of a report is `Unchecked` (some information is missing), it is sent as
+// `Done`, not as `Waiting`. Scripts wait for `Done`, and would wait forever if the information
 // never becomes available.
 flagged!(trace_state, state: State, Unchecked => Done + unchecked);

@@ -199,7 +199,7 @@ impl<'a> CheckedCall<'a> {
         // Clients take every pod in a trace for a pod of the traced object. So a step about a pod
         // names the object through which the trace has reached that pod.
         let object = if object.kind == Kind::Pod { self.scope.root } else { object };
-        // A new value of `Stage` would break released clients, so the ID marks the step as a call.
+        // The JSON of a trace has a fixed set of stages, so the ID marks the step as a call.
         let step = Step::new(Stage::Packets, object, "").failed(&message, advice);
         CallStep::new(Step { id: self.id(), state, ..step }, object)
     }

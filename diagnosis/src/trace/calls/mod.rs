@@ -56,7 +56,6 @@ const MAX_CALLING_PODS: usize = 10;
 
 /// The information that is needed to follow the calls of the traced pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CallQuestions {
     /// The other namespaces that the calls may lead to. Some of them may not exist.
     pub namespaces: BTreeSet<String>,
@@ -71,7 +70,6 @@ pub struct CallQuestions {
 
 /// Identifies a pod whose node should be asked for the pod's lookups and connections.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct ObservedPod {
     /// The name of the pod's node.
     pub node: String,
@@ -84,7 +82,6 @@ pub struct ObservedPod {
 /// The information that the API server has fetched for [`CallQuestions`]. Any part may be missing
 /// or outdated.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct CallAnswers {
     /// The lookups and connections of each pod, by the pod's UID.
     pub observations: BTreeMap<String, PodObservations>,

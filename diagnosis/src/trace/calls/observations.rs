@@ -122,7 +122,8 @@ impl PodObservations {
         for (host, first_query) in &first_queries {
             let mut queries = self.queries.iter().filter(|query| is_query_for(query, host));
             let success = queries.find(|query| query.failing_for_seconds.is_none());
-            lookups.push(self.lookup_decided_by(success.unwrap_or(first_query), host, true));
+            let lookup = self.lookup_decided_by(success.unwrap_or(first_query), host);
+            lookups.push(Lookup { used_search_domains: true, ..lookup });
         }
         // The remaining queries were sent without search domains. But the node may also have
         // forgotten the first query of a lookup, and still know the later ones.
@@ -135,20 +136,20 @@ impl PodObservations {
         for query in &self.queries {
             let is_covered = first_queries.iter().any(|(host, _)| is_query_for(query, host));
             if !is_covered && !is_rest_of_lookup(query) {
-                lookups.push(self.lookup_decided_by(query, &query.name, false));
+                lookups.push(self.lookup_decided_by(query, &query.name));
             }
         }
         lookups
     }
 
-    fn lookup_decided_by(&self, query: &DnsQuery, host: &str, used_search_domains: bool) -> Lookup {
+    fn lookup_decided_by(&self, query: &DnsQuery, host: &str) -> Lookup {
         let result = match query.failing_for_seconds {
             Some(seconds) => LookupResult::FailingFor(seconds),
             None if query.name.ends_with(self.cluster_domain()) => LookupResult::FoundInCluster,
             None => LookupResult::FoundOutside,
         };
         let age_seconds = query.age_seconds;
-        Lookup { host: host.to_owned(), result, age_seconds, used_search_domains }
+        Lookup { host: host.to_owned(), result, age_seconds, used_search_domains: false }
     }
 }
 

@@ -75,10 +75,19 @@ impl<'a> Namespaces<'a> {
 
         // An ExternalName Service is an alias. Follow it if it leads to another Service. Otherwise
         // the alias remains the target, and its own trace says what is wrong with it.
+        // The name in an alias is complete, and is taken for a name in the cluster.
+        let uses_search_domains = false;
+        let is_cluster_name = true;
         for _ in 0..MAX_ALIASES {
             let Target::Service { service: alias, .. } = target else { break };
             let alias_for = alias.spec.external_name.trim_end_matches('.');
-            match self.resolve_without_aliases(alias_for, client_namespace, false, true) {
+            let resolved = self.resolve_without_aliases(
+                alias_for,
+                client_namespace,
+                uses_search_domains,
+                is_cluster_name,
+            );
+            match resolved {
                 Target::UnknownName => break,
                 next => target = next,
             }

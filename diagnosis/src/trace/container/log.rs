@@ -11,7 +11,6 @@ use super::TracedContainer;
 use super::exit::{EXEC_FORMAT_ERROR_REMEDY, is_shell};
 use super::programs::suggest_program;
 use crate::trace::advice::{self, Finding, contains_any_phrase};
-use crate::trace::{Stage, Step};
 
 /// Number of lines at the end of a log that are searched for the cause of a failure.
 const SEARCHED_LOG_LINES: usize = 8;
@@ -442,19 +441,4 @@ fn unresolved_host_in(line: &str) -> Option<String> {
         .split([' ', '\'', '"', ':', '‘', '’'])
         .find(|word| !word.is_empty())
         .map(str::to_owned)
-}
-
-// Older versions of Skiff's clients fetch a container's log themselves. They find out which log to
-// fetch by parsing the `skiffctl logs` command in the field `Step::advice`.
-impl Step {
-    /// Parses the `skiffctl logs` command in the field `advice`, if there is such a command.
-    /// Returns the container's name, and whether the command asks for the log of the container's
-    /// previous run.
-    pub fn log(&self) -> Option<(&str, bool)> {
-        let is_about_container = matches!(self.stage, Stage::Container | Stage::Probe);
-        let advice = self.advice.as_deref().filter(|_| is_about_container)?;
-        let (_, command) = advice.split_once("skiffctl logs ")?;
-        let container = command.split_once(" -c ")?.1.split([' ', ')']).next()?;
-        Some((container, command.contains("--previous")))
-    }
 }

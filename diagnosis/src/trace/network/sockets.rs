@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use super::{Answers, Scope, Stage, Step, count_with_noun, join_sorted, route, selector};
-use crate::facts::{Reach, Sockets};
+use crate::facts::{Reach, Sockets, SocketsUnknown};
 use crate::object::{Object, Port};
 use crate::trace::correction::Correction;
 
@@ -79,9 +79,7 @@ impl ServicePortCheck<'_> {
         let mut unknown = Vec::new();
         for (pod, number) in pods_with_port().filter(|(pod, _)| pod.has_true_condition("Ready")) {
             match self.answers.facts.current_sockets_of(pod) {
-                _ if protocol == "SCTP" => {
-                    unknown.push((pod, number, "Skiff does not read SCTP sockets"))
-                }
+                _ if protocol == "SCTP" => unknown.push((pod, number, SocketsUnknown::Sctp)),
                 Ok(sockets) => {
                     let reach = sockets.reach(protocol, number, self.pod_ip_in_service_family(pod));
                     known.push(TargetPod { pod, number, sockets, reach });
@@ -167,7 +165,7 @@ impl ServicePortCheck<'_> {
         &self,
         pod: &Object,
         number: i64,
-        reason: &str,
+        reason: SocketsUnknown<'_>,
         listening_pods: usize,
     ) -> Step {
         let step = self.new_step(Stage::Socket);
@@ -349,24 +347,20 @@ impl ServicePortCheck<'_> {
         let TargetPod { pod, number, sockets, reach } = worst;
         let protocol = self.port.protocol();
         let ports = || self.service.spec.ports.iter();
-        // Returns whether a port of the Service already forwards to the pod's port `number`. If
-        // `with_same_protocol` is true, only ports that use `protocol` are considered. If it is
-        // false, only ports that use another protocol are considered.
-        let is_taken = |number: i64, with_same_protocol: bool| {
-            ports().any(|port| {
-                (port.protocol() == protocol) == with_same_protocol
-                    && target_port_number(port, pod) == Some(number)
-            })
-        };
-        if *reach == Reach::OtherProtocol && !is_taken(*number, false) {
+        // The ports of the Service that already forward to the pod's port `number`.
+        let forwarding_to =
+            |number: i64| ports().filter(move |port| target_port_number(port, pod) == Some(number));
+        let is_taken = |number: i64| forwarding_to(number).any(|port| port.protocol() == protocol);
+        let is_taken_by_other_protocol =
+            forwarding_to(*number).any(|port| port.protocol() != protocol);
+        if *reach == Reach::OtherProtocol && !is_taken_by_other_protocol {
             let other = if protocol == "UDP" { "TCP" } else { "UDP" };
             return format!(
                 "Set the protocol of the Service's port to {other} instead of {protocol}."
             );
         }
         let open = sockets.ports(protocol);
-        let unused_ports =
-            Vec::from_iter(open.iter().filter(|&&port| !is_taken(port.into(), true)));
+        let unused_ports = Vec::from_iter(open.iter().filter(|&&port| !is_taken(port.into())));
         let field = match &self.port.target_port {
             Value::String(name) => format!("the containerPort named {name}"),
             _ if self.is_headless_without_route() => "port and targetPort".into(),
