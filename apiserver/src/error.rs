@@ -465,17 +465,19 @@ impl From<StoreError> for ApiError {
             }
             StoreError::Membership(why) => Self::bad_request(why),
             StoreError::MembershipBusy(why) => Self::unavailable(format!("{why}; try again")),
-            StoreError::Invalid(ref why) if error.is_etcd_full() => Self::new(
+            StoreError::EtcdFull(why) => Self::new(
                 StatusCode::INSUFFICIENT_STORAGE,
                 "InsufficientStorage",
                 format!("{why}; compact and defragment etcd, then run `etcdctl alarm disarm`"),
             ),
-            StoreError::Invalid(ref why) if error.is_refused_by_etcd() => Self::internal(why),
+            StoreError::EtcdRefused(why) => Self::internal(why),
             StoreError::Invalid(why) => {
                 tracing::error!(why, "the store refused a transaction");
                 Self::internal("the write was refused by the store")
             }
-            StoreError::Disk(why) | StoreError::Damaged(why) | StoreError::Locked(why) => {
+            StoreError::Disk(skiff_store::DiskError { description: why, .. })
+            | StoreError::Damaged(why)
+            | StoreError::Locked(why) => {
                 tracing::error!(why, "the store's disk failed");
                 Self::internal("the store failed")
             }

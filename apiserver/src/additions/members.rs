@@ -240,8 +240,7 @@ async fn read_group_status(store: &Store) -> GroupStatus {
 
 /// Returns the state of the group without asking another master.
 pub(super) fn read_local_status(store: &Store) -> GroupStatus {
-    let last_index = store.stats().last_index;
-    let last_term = store.last_term();
+    let skiff_store::Stats { last_index, last_term, .. } = store.stats();
     GroupStatus { group: describe_raft_group(store), last_index, last_term, has_quorum: None }
 }
 

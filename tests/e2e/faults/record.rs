@@ -133,14 +133,14 @@ impl Recorder {
                     history.complete(call, Outcome::Written { revision, changed: true });
                 }
                 Event::Watched(revision, change) => {
-                    history.record(revision, vec![change])?;
+                    history.record(revision, vec![change]).map_err(|error| error.to_string())?;
                 }
             }
         }
         for WatchedRange { after, to, changes: told } in &record.ranges {
-            history.check_watch("", *after, *to, told)?;
+            history.check_watch("", *after, *to, told).map_err(|error| error.to_string())?;
         }
-        history.check()?;
+        history.check().map_err(|error| error.to_string())?;
         Ok(Summary {
             calls: record.calls,
             acknowledged: record.acknowledged,

@@ -155,7 +155,7 @@ fn measure_preemptions(nodes: usize, count: usize) -> anyhow::Result<f64> {
             placer.place(&pod, None, &cluster).is_err(),
             "cannot measure a preemption, because the cluster still has room for the pod"
         );
-        let plan = plan_preemption(&pod, &mut placer, &cluster).map_err(anyhow::Error::msg)?;
+        let plan = plan_preemption(&pod, &mut placer, &cluster)?;
         for victim in &plan.victims {
             cluster.remove_pod(&victim.uid);
         }

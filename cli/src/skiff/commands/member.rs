@@ -98,17 +98,14 @@ async fn send_members_request(
     method: &str,
     path_suffix: &str,
 ) -> anyhow::Result<Group> {
-    Ok(peers::members(client, method, path_suffix)
-        .await
-        .map_err(token::explain_connection_error)?
-        .group)
+    peers::members(client, method, path_suffix).await.map_err(token::explain_connection_error)
 }
 
 /// Sends a request that changes the members. If it fails because there is no quorum, the error
 /// explains how to recover.
 async fn change_membership(client: &Client, method: &str, path_suffix: &str) -> anyhow::Result<()> {
     let Err(error) = send_members_request(client, method, path_suffix).await else { return Ok(()) };
-    let status = peers::members(client, "GET", "").await;
+    let status = peers::group_status(client).await;
     ensure!(!status.is_ok_and(|status| status.has_quorum == Some(false)), NO_QUORUM_ADVICE);
     Err(error)
 }

@@ -73,18 +73,19 @@ pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
     let mut timeout = START_TIMEOUT;
     let has_stopped = match MasterRepairCommand::from_arg_matches(member)? {
         MasterRepairCommand::Rejoin { urls, token, node_ip } => {
-            let mut rejoin = Rejoin::default();
-            rejoin.urls = urls;
-            rejoin.token = token;
-            rejoin.name = flag("master-name").map_or_else(preflight::host_name, Ok)?;
             let ip_setting = flag("node-ip").or(flag("bind-address"));
             let configured_ips = ip_setting.and_then(|text| text.parse::<Ips>().ok());
             let ip = node_ip.or(configured_ips).map(|ips| {
                 let family = skiff_lifecycle::disk::family(dir);
                 ips.get(family).unwrap_or(ips.primary())
             });
-            rejoin.ip = ip.filter(|ip| !ip.is_unspecified());
-            rejoin.port = flag("api-port").and_then(|port| port.parse().ok());
+            let rejoin = Rejoin {
+                urls,
+                token,
+                name: flag("master-name").map_or_else(preflight::host_name, Ok)?,
+                ip: ip.filter(|ip| !ip.is_unspecified()),
+                port: flag("api-port").and_then(|port| port.parse().ok()),
+            };
             changes.extend(InstalledService::REMOVE_JOIN_FLAGS);
             // A master that has rejoined always uses the built-in store.
             changes.extend(ETCD_FLAGS.map(|name| (name, None)));

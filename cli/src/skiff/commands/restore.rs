@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches as _};
 use skiff_lab::{Lab, Machine};
-use skiff_lifecycle::repair::{ETCD_FLAGS, KeySource, LabLayout, Restore};
+use skiff_lifecycle::repair::{ETCD_FLAGS, KeySource, LabLayout, Restore, RestoredKeys};
 use skiff_util::advice::{DATA_DIR, quote};
 
 use super::install::{self, InstalledService, START_TIMEOUT};
@@ -70,10 +70,8 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
         (_, Some(key)) => KeySource::RecoveryKey(key),
         _ => KeySource::Own,
     };
-    let restore = match flags.new_keys {
-        true => Restore::open_with_new_keys(&args.file, source, dir).await,
-        false => Restore::open(&args.file, source, dir).await,
-    };
+    let keys = if flags.new_keys { RestoredKeys::New } else { RestoredKeys::Original };
+    let restore = Restore::open(&args.file, source, keys, dir).await;
     let mut restore = restore.with_context(|| format!("cannot restore {}", args.file.display()))?;
     restore.replaces = flags.replace;
     restore.starts = starts_service;

@@ -31,7 +31,7 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
     let set_aside_lines = String::from_iter(key_lines) + &set_aside_lines;
     let fetch_status = async {
         let client = access::admin_client(&args.master.data_dir)?;
-        anyhow::Ok((peers::members(&client, "GET", "").await?, client))
+        anyhow::Ok((peers::group_status(&client).await?, client))
     };
     // When a master is repaired, its old data is moved to a separate directory. List these
     // directories even if the status request fails, because a master that does not start may need

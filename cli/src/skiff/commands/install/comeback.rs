@@ -22,15 +22,16 @@ pub(super) async fn rejoin_if_master_has_left(service: Service) -> anyhow::Resul
         return Ok(());
     }
 
-    let mut rejoin = Rejoin::default();
-    rejoin.urls = installed.flag_value("join");
-    rejoin.token = installed.flag_value("token");
-    rejoin.name = installed.flag_value("master-name").map_or_else(preflight::host_name, Ok)?;
-    rejoin.port = installed.flag_value("api-port").and_then(|port| port.parse().ok());
     let ip_setting = installed.flag_value("node-ip").or(installed.flag_value("bind-address"));
     let ips = ip_setting.and_then(|text| text.parse::<Ips>().ok());
     let ip = ips.map(|ips| ips.get(disk::family(&data_dir)).unwrap_or(ips.primary()));
-    rejoin.ip = ip.filter(|ip| !ip.is_unspecified());
+    let rejoin = Rejoin {
+        urls: installed.flag_value("join"),
+        token: installed.flag_value("token"),
+        name: installed.flag_value("master-name").map_or_else(preflight::host_name, Ok)?,
+        ip: ip.filter(|ip| !ip.is_unspecified()),
+        port: installed.flag_value("api-port").and_then(|port| port.parse().ok()),
+    };
 
     let _locked = LockedDataDir::create_and_lock(&data_dir)?;
     let outcome = rejoin.run(Master { data_dir: &data_dir, is_running: false }).await;

@@ -145,10 +145,11 @@ fn prepare_restored_stores(lab: &Lab, later_revocations: &Later) -> anyhow::Resu
         lab.plan.masters().map(|master| lab.plan.data_dir(master)).filter(|dir| has_store(dir))
     {
         let config = StoreConfig::new(store_dir(&dir), pki::encryption_key(&dir)?);
-        stores.push((config, pki::read_key_history(&pki::dir(&dir))?));
+        let decryption_keys = pki::read_key_history(&pki::dir(&dir))?;
+        stores.push(StoreConfig { decryption_keys, ..config });
     }
     let mut access = Plan::default();
-    skiff_store::advance_revisions_with(&stores, &mut |saved| {
+    skiff_store::advance_revisions(&stores, &mut |saved| {
         access = Plan::new(saved, later_revocations);
         access.writes()
     })?;
