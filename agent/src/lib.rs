@@ -35,7 +35,6 @@ mod account_pods;
 mod add_on;
 pub mod address;
 mod agent;
-mod blocking;
 mod boot;
 pub mod cgroup;
 pub mod cluster_settings;

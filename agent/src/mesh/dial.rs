@@ -15,8 +15,6 @@ use skiff_util::ip::Family;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 
-use crate::blocking;
-
 /// The time to live (TTL) of the agent's packets to a pod. The rules for NetworkPolicies recognize
 /// the gateway by the TTL 255, and some machines use that value as their default.
 const TTL: i32 = 64;
@@ -45,7 +43,8 @@ pub(crate) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
     }
     // Enter the pod's namespace on a blocking thread. The main thread must not do it, because
     // Docker treats the main thread's namespace as the node's.
-    let socket = blocking::spawn(move || member.namespace.inbound(source_address_for(to)?));
+    let socket =
+        tokio::task::spawn_blocking(move || member.namespace.inbound(source_address_for(to)?));
     socket.await??.connect(to).await
 }
 

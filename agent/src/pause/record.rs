@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use crate::blocking;
 use crate::error::ignore_error_kind;
 
 /// The directory of the records, relative to the data directory.
@@ -71,7 +70,7 @@ impl PauseRecord {
             }
             std::fs::write(&path, content)
         };
-        blocking::spawn(write_file).await?
+        tokio::task::spawn_blocking(write_file).await?
     }
 
     pub(super) async fn remove(&self) {

@@ -36,7 +36,6 @@ use super::static_pods::{ManifestDir, has_same_name, is_static_uid};
 use super::vanished;
 use super::worker::Worker;
 use super::workers::PodWorkers;
-use crate::blocking;
 use crate::runtime::{Container, Event, EventKind, RuntimeError, labels};
 
 /// The allocator returns its unused memory to the operating system after this much idle time. Idle
@@ -583,7 +582,7 @@ impl Manager {
         let mut pod_uids: BTreeSet<String> = self.containers_by_pod.keys().cloned().collect();
         pod_uids.extend(self.ctx.cgroups.pods());
         let ctx = self.ctx.clone();
-        let pods_with_files = blocking::spawn(move || ctx.config.pods_with_files());
+        let pods_with_files = tokio::task::spawn_blocking(move || ctx.config.pods_with_files());
         pod_uids.extend(pods_with_files.await.unwrap_or_default());
         for uid in pod_uids {
             self.remove_orphan(uid, false);

@@ -35,7 +35,7 @@ pub(super) async fn ensure_stop_file(pod: &Pod, pod_dir: &Path) {
         return;
     }
     let pod = copy_fields_needed_to_stop_pod(pod);
-    drop(crate::blocking::spawn(move || save_pod_spec_for_stopping(&pod, &file)).await);
+    drop(tokio::task::spawn_blocking(move || save_pod_spec_for_stopping(&pod, &file)).await);
 }
 
 /// Saves `pod` as JSON in `file`. Writes a temporary file first and then renames it, so that `file`

@@ -9,13 +9,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use skiff_util::panics::{self, Work};
 use tracing::warn;
 
 use super::labels::{
     ATTEMPT, CONTAINER, HANDLER, POD_NAME, POD_NAMESPACE, POD_UID, SANDBOX, SHIM_GROUP,
 };
 use super::{Container, State, processes::process_exists};
-use crate::blocking;
 use crate::layout::{Layout, logs};
 
 /// A cache of the containers of one node, filled from the results of inspect calls.
@@ -133,8 +133,7 @@ impl ContainerCache {
     ) {
         let layout = self.layout.clone();
         let work = move || change(&layout);
-        let done =
-            blocking::spawn_catching_panics(skiff_util::panics::Work::Pod, "links to logs", work);
+        let done = panics::spawn_blocking(Work::Pod, "links to logs", work);
         if let Ok(Err(error)) = done.await {
             warn!(
                 %error,

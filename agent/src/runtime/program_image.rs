@@ -25,7 +25,6 @@ use super::sandbox_image::{
     append_file_to_tar, architecture, remove_unused_images_by_name, to_hex_string,
 };
 use super::{Image, Result, Runtime, RuntimeError};
-use crate::blocking;
 
 /// The start of the name of every gateway image: its repository and a colon.
 pub(super) const REPOSITORY: &str = "skiff/gateway:";
@@ -184,7 +183,7 @@ async fn build_and_load_images(
     // When this channel is full, the thread that writes the archive waits until the runtime has
     // read more.
     let (pieces_tx, pieces_rx) = mpsc::channel(4);
-    let writer = blocking::spawn(move || {
+    let writer = tokio::task::spawn_blocking(move || {
         let send = |piece: &[u8]| {
             let sent = pieces_tx.blocking_send(Ok(Bytes::copy_from_slice(piece)));
             sent.map_err(|_| io::ErrorKind::BrokenPipe.into())

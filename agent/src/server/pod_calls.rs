@@ -18,10 +18,9 @@ use skiff_api::pod::{spec, uid};
 use skiff_api::{conditions, mesh};
 use skiff_network_host::connections::{self, Attempt, Outcome};
 use skiff_network_host::lookups::{self, Lookup};
-use skiff_util::panics::Work;
+use skiff_util::panics::{self, Work};
 
 use super::SharedBackend;
-use crate::blocking;
 
 /// The maximum number of destinations that are reported for one pod.
 const MAX_DESTINATIONS: usize = 64;
@@ -57,7 +56,7 @@ pub(super) async fn serve_pod_calls(
 
 async fn read_connection_attempts() -> Option<Vec<Attempt>> {
     let name = "the pods' connections";
-    let read = blocking::spawn_catching_panics(Work::Request, name, connections::recent_attempts);
+    let read = panics::spawn_blocking(Work::Request, name, connections::recent_attempts);
     let attempts = read.await.ok()?;
     attempts.inspect_err(|error| tracing::debug!(%error, "cannot read the pods' connections")).ok()
 }

@@ -13,12 +13,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_api::untyped::{items, text};
 use skiff_api::{conditions, mesh, meta};
-use skiff_util::panics::Work;
+use skiff_util::panics::{self, Work};
 
 use super::SharedBackend;
 use super::backend::BackendError;
 use super::sockets::{self, Sockets};
-use crate::blocking;
 use crate::error::AgentStepError;
 use crate::images::access::Access;
 use crate::runtime::image_name::canonical;
@@ -103,7 +102,7 @@ async fn listening_sockets_of_pod(
     if labels::has_own_network_stack(handler) {
         return Err(format!("the runtime {handler} hides the pod's sockets from the node").into());
     }
-    let read = blocking::spawn_catching_panics(Work::Request, "a pod's sockets", move || {
+    let read = panics::spawn_blocking(Work::Request, "a pod's sockets", move || {
         sockets::read_listening_sockets(pid)
     })
     .await;

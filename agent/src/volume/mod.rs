@@ -60,6 +60,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, ImageVolumeSource, PersistentVolume, Pod, Secret, ServiceAccountTokenProjection,
     Volume,
 };
+use skiff_util::panics::{self, Work};
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 use drivers::WantedVolume;
@@ -531,10 +532,6 @@ pub(crate) async fn open_inside_directory(
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
-    let done = crate::blocking::spawn_catching_panics(
-        skiff_util::panics::Work::Pod,
-        "files of a volume",
-        work,
-    );
+    let done = panics::spawn_blocking(Work::Pod, "files of a volume", work);
     done.await.map_err(std::io::Error::other)?
 }

@@ -25,7 +25,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use parking_lot::Mutex;
 use skiff_api::pod::uid;
-use skiff_util::panics::Work;
+use skiff_util::panics::{self, Work};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::warn;
@@ -37,7 +37,6 @@ use state::{ContainerDeviceRequest, State};
 
 use super::allocate::{Short, requested_device_counts};
 use super::{Devices, Offers};
-use crate::blocking;
 use crate::config::Config;
 use crate::error::AgentStepError;
 
@@ -196,7 +195,7 @@ impl DevicePlugins {
     async fn save_device_assignments(&self) -> Result<(), AgentStepError> {
         let file = self.file.clone();
         let state_rx = self.state.subscribe();
-        let saved = blocking::spawn_catching_panics(Work::Pod, "device assignments", move || {
+        let saved = panics::spawn_blocking(Work::Pod, "device assignments", move || {
             // Read the state while the file's lock is held, so that an older state never overwrites
             // a newer state.
             let file = file.lock();

@@ -17,7 +17,6 @@ use tracing::{debug, warn};
 
 use super::errors::{ignore_not_found, is_empty_image_error, to_runtime_error};
 use super::{CALL_TIMEOUT, Docker, TRANSFER_TIMEOUT, convert, files, list, pull, streams};
-use crate::blocking;
 use crate::metrics::operations;
 use crate::runtime::{
     AttachOptions, Container, ContainerSpec, Credentials, DiskUse, Event, ExecOptions, Image,
@@ -211,7 +210,8 @@ impl Runtime for Docker {
         // Kill the process directly, without a request to Docker.
         let id = container.id.clone();
         let joined =
-            blocking::spawn(move || processes::kill_first_process_and_wait(pid, &id)).await;
+            tokio::task::spawn_blocking(move || processes::kill_first_process_and_wait(pid, &id))
+                .await;
         let result = joined.unwrap_or_else(|error| Err(error.into()));
         if let Err(error) = result {
             debug!(%error, pid, "cannot kill the container's process, so Docker will kill it");

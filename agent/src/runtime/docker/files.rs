@@ -7,7 +7,6 @@ use futures::StreamExt;
 
 use super::archive::{self, ArchiveEntry};
 use super::errors::to_runtime_error;
-use crate::blocking;
 use crate::runtime::{DiskUse, Result, RuntimeError};
 use crate::tree_size::TreeSize;
 
@@ -54,7 +53,8 @@ pub(super) async fn measure_disk_use(client: bollard::Docker, id: &str) -> Resul
     let response = response.map_err(to_runtime_error)?;
     let log = response.log_path.unwrap_or_default();
     // Measure the container's log files. A missing or unreadable log counts as 0 bytes.
-    let log_bytes = blocking::spawn(move || log_files_size(Path::new(&log)).map(|size| size.bytes));
+    let log_bytes =
+        tokio::task::spawn_blocking(move || log_files_size(Path::new(&log)).map(|size| size.bytes));
     // Measure the container's writable layer in two ways: count the disk blocks of its directory,
     // and read the size that Docker reports as `SizeRw`.
     //
@@ -62,8 +62,9 @@ pub(super) async fn measure_disk_use(client: bollard::Docker, id: &str) -> Resul
     // storage. The containerd image store counts disk blocks. `overlay2` adds up file lengths,
     // which include the holes in sparse files.
     let upper_dir = response.graph_driver.and_then(|mut driver| driver.data.remove("UpperDir"));
-    let blocks =
-        blocking::spawn(move || Some(TreeSize::measure(Path::new(&upper_dir?)).ok()?.bytes));
+    let blocks = tokio::task::spawn_blocking(move || {
+        Some(TreeSize::measure(Path::new(&upper_dir?)).ok()?.bytes)
+    });
     let blocks = blocks.await.ok().flatten();
     let size_from_docker = response.size_rw.and_then(|bytes| u64::try_from(bytes).ok());
     Ok(DiskUse {

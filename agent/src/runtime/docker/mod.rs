@@ -40,7 +40,6 @@ use parking_lot::Mutex;
 use super::{
     ApiVersion, Container, Result, Runtime, RuntimeError, State, inspected::ContainerCache, stats,
 };
-use crate::blocking;
 use crate::layout::Layout;
 pub(super) use convert::image_dir;
 use errors::to_runtime_error;
@@ -195,7 +194,7 @@ impl Docker {
         // Reading the cgroup's files blocks, so do it on a separate thread.
         let socket = self.socket.clone();
         let read_files = move || stats::read_container_counters(&socket, pid, &container.id, read);
-        match blocking::spawn(read_files).await {
+        match tokio::task::spawn_blocking(read_files).await {
             Ok(Some(statistics)) => Ok(statistics),
             Ok(None) | Err(_) => Err(no_statistics()),
         }

@@ -17,7 +17,6 @@ use std::fs::read_to_string;
 use bollard::models::ResourcesUlimits;
 
 use super::Docker;
-use crate::blocking;
 use crate::runtime::{ContainerSpec, State, daemon};
 
 const ULIMIT_NAME: &str = "nofile";
@@ -39,7 +38,7 @@ impl Docker {
         let socket = self.socket.clone();
         let read = |file: &str| read_to_string(format!("/proc/{file}")).unwrap_or_default();
         let choose = move || choose_open_files_limit(pid, daemon::process(&socket), read);
-        let limit = blocking::spawn(choose).await.ok()??;
+        let limit = tokio::task::spawn_blocking(choose).await.ok()??;
         Some(ResourcesUlimits {
             name: Some(ULIMIT_NAME.into()),
             soft: Some(limit),

@@ -24,7 +24,6 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use tokio::time::timeout;
 
-use crate::blocking;
 use crate::runtime::{ApiVersion, LogOptions, Output, Result, RuntimeError, daemon};
 use files::{Entry, LogReader};
 use records::RecordFormatter;
@@ -153,7 +152,7 @@ fn find_visible_path(socket: &Path, path: PathBuf) -> Option<PathBuf> {
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T> {
-    let result = blocking::spawn(work).await.unwrap_or_else(|error| Err(error.into()));
+    let result = tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
     result
         .map_err(|error| RuntimeError::Refused(format!("cannot read the container's log: {error}")))
 }
