@@ -11,8 +11,8 @@ pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Connects to the bus at `address`, or to the system bus if `address` is `None`.
 pub(crate) async fn connect(address: Option<&str>) -> anyhow::Result<Connection> {
     let builder = match address {
-        Some(address) => connection::Builder::address(address)?,
-        None => connection::Builder::system()?,
+        Some(address) => connection::Builder::address(address),
+        None => connection::Builder::system(),
     };
     let built = builder.method_timeout(REPLY_TIMEOUT).build();
     built.await.context("cannot connect to the system bus (D-Bus)")

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::Context;
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use rtnetlink::{MulticastGroup, new_multicast_connection};
 use skiff_network_host::local;
 use skiff_util::ip::{Family, is_offline};
@@ -198,15 +198,17 @@ async fn retry_on_netlink_notifications<T>(
             if let Some(address) = find()? {
                 return Ok(address);
             }
-            notifications.next().await.context("the kernel no longer reports address changes")?;
+            let Some(Ok(_)) = notifications.next().await else {
+                anyhow::bail!("the kernel no longer reports address changes");
+            };
             tokio::time::sleep(settle_delay).await;
             // Discard the queued notifications, because the next call of `find` covers all of them.
-            while notifications.try_recv().is_ok() {}
+            while notifications.next().now_or_never().flatten().is_some() {}
         }
     };
     tokio::select! {
         search = search => search,
-        () = connection => anyhow::bail!("the kernel no longer reports address changes"),
+        _ = connection => anyhow::bail!("the kernel no longer reports address changes"),
     }
 }
 

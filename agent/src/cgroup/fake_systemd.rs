@@ -6,9 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use zbus::Connection;
 use zbus::object_server::SignalEmitter;
-use zbus::zvariant::{OwnedObjectPath, OwnedValue};
+use zbus::{Connection, OwnedObjectPath, OwnedVariant};
 
 use crate::dbus::testing::TestDbusDaemon;
 
@@ -30,10 +29,9 @@ impl FakeSystemd {
         let bus = TestDbusDaemon::start(dir);
         let units = Units::default();
         let service = zbus::connection::Builder::address(bus.address.as_str())
-            .and_then(|service| service.name("org.freedesktop.systemd1"))
-            .and_then(|service| service.serve_at(PATH, FakeSystemdManager(units.clone())))
-            .and_then(|service| service.serve_at("/unit", FakeSystemdUnit))
-            .unwrap();
+            .name("org.freedesktop.systemd1")
+            .serve_at(PATH, FakeSystemdManager(units.clone()))
+            .serve_at("/unit", FakeSystemdUnit);
         Self { bus, _service: service.build().await.unwrap(), units }
     }
 
@@ -44,7 +42,7 @@ impl FakeSystemd {
 }
 
 /// Keeps only those properties of a systemd unit whose values are numbers.
-fn numeric_properties(properties: Vec<(String, OwnedValue)>) -> Limits {
+fn numeric_properties(properties: Vec<(String, OwnedVariant)>) -> Limits {
     let all = properties.into_iter();
     all.filter_map(|(name, value)| Some((name, u64::try_from(value).ok()?))).collect()
 }
@@ -91,8 +89,8 @@ impl FakeSystemdManager {
         &self,
         name: &str,
         mode: &str,
-        properties: Vec<(String, OwnedValue)>,
-        others: Vec<(String, Vec<(String, OwnedValue)>)>,
+        properties: Vec<(String, OwnedVariant)>,
+        others: Vec<(String, Vec<(String, OwnedVariant)>)>,
         #[zbus(signal_emitter)] emitter: SignalEmitter<'_>,
     ) -> Result<OwnedObjectPath, SystemdError> {
         assert_eq!((mode, others.len()), ("replace", 0));
@@ -106,7 +104,7 @@ impl FakeSystemdManager {
         &self,
         name: &str,
         runtime: bool,
-        properties: Vec<(String, OwnedValue)>,
+        properties: Vec<(String, OwnedVariant)>,
     ) -> Result<(), SystemdError> {
         assert!(runtime, "nothing is to be left after the machine's next start");
         self.0

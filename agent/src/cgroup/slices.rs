@@ -3,8 +3,7 @@
 
 use anyhow::Context as _;
 use futures::StreamExt;
-use zbus::zvariant::{OwnedObjectPath, Value};
-use zbus::{Connection, Proxy};
+use zbus::{Connection, OwnedObjectPath, Proxy, Variant};
 
 use super::files::Conversion;
 use crate::dbus;
@@ -19,7 +18,7 @@ pub struct Systemd {
 }
 
 /// One property of a systemd unit, as its name and its value.
-type Property = (&'static str, Value<'static>);
+type Property = (&'static str, Variant<'static>);
 
 impl Systemd {
     /// Connects to the bus at `address`, or to the system bus if `address` is `None`.
@@ -50,11 +49,11 @@ impl Systemd {
             return set.with_context(|| format!("systemd cannot update the limits of {slice}"));
         }
         unit_properties.extend([
-            ("Description", Value::from(format!("Pod {uid} of Skiff"))),
-            ("DefaultDependencies", Value::from(false)),
-            ("CPUAccounting", Value::from(true)),
-            ("MemoryAccounting", Value::from(true)),
-            ("TasksAccounting", Value::from(true)),
+            ("Description", Variant::from(format!("Pod {uid} of Skiff"))),
+            ("DefaultDependencies", Variant::from(false)),
+            ("CPUAccounting", Variant::from(true)),
+            ("MemoryAccounting", Variant::from(true)),
+            ("TasksAccounting", Variant::from(true)),
         ]);
         let others: Vec<(&str, Vec<Property>)> = Vec::new();
         self.run_job("StartTransientUnit", slice, &(slice, "replace", unit_properties, others))
@@ -80,7 +79,7 @@ impl Systemd {
     /// Calls a systemd method that starts a job, and waits until the job has finished.
     async fn run_job<B>(&self, method: &str, slice: &str, body: &B) -> anyhow::Result<()>
     where
-        B: serde::Serialize + zbus::zvariant::DynamicType,
+        B: serde::Serialize + zbus::DynamicType,
     {
         let failed = || format!("the systemd call {method} failed for {slice}");
         let mut finished_jobs =
@@ -122,15 +121,15 @@ fn is_no_such_unit(error: &zbus::Error) -> bool {
 /// on cgroup v2, and `None` on cgroup v1.
 fn systemd_properties_for_limits(limits: &Limits, unified: Option<Conversion>) -> Vec<Property> {
     let number = |value: i64| u64::try_from(value).unwrap_or_default();
-    let limit_or_infinity = |value: Option<i64>| Value::from(value.map_or(INFINITY, number));
+    let limit_or_infinity = |value: Option<i64>| Variant::from(value.map_or(INFINITY, number));
     let shares = limits.cpu_shares.unwrap_or(1024);
     // Convert the quota from microseconds per 100 ms to microseconds per second. Round it up to a
     // hundredth of a CPU, which is the precision that systemd uses.
     let quota =
         limits.cpu_quota_us.map(|quota| (quota.saturating_add(999) / 1_000).saturating_mul(10_000));
     let cpu_weight = match unified {
-        Some(conversion) => ("CPUWeight", Value::from(number(conversion.weight(shares)))),
-        None => ("CPUShares", Value::from(number(shares))),
+        Some(conversion) => ("CPUWeight", Variant::from(number(conversion.weight(shares)))),
+        None => ("CPUShares", Variant::from(number(shares))),
     };
     let memory = if unified.is_some() { "MemoryMax" } else { "MemoryLimit" };
     vec![

@@ -25,7 +25,7 @@ const MAX_SOCKETS: usize = 1024;
 /// `linux/inet_diag.h`.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_SKV6ONLY: u16 = 11;
-const REQUEST_BYTES: u32 = 72;
+const REQUEST_BYTES: usize = 56;
 const RESPONSE_HEAD_BYTES: usize = 72;
 
 #[derive(Debug, Serialize)]
@@ -117,22 +117,30 @@ fn parse_proc_address(text: &str) -> Option<SocketAddr> {
 /// Lists the listening TCP sockets through the kernel's sock_diag(7) interface. Unlike `/proc`, it
 /// also reports the socket option `IPV6_V6ONLY`.
 fn query_tcp_listeners() -> io::Result<TcpListeners> {
-    let socket = rtnetlink::sys::Socket::new(libc::NETLINK_SOCK_DIAG as isize)?;
+    let socket = rtnetlink::sys::Socket::new(libc::NETLINK_SOCK_DIAG)?;
     let mut listeners = TcpListeners::default();
     for family in [libc::AF_INET, libc::AF_INET6] {
-        let mut request = NetlinkBuffer::new([0; REQUEST_BYTES as usize]);
-        request.set_length(REQUEST_BYTES);
-        request.set_message_type(SOCK_DIAG_BY_FAMILY);
-        request.set_flags((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16);
-        let mut request = request.into_inner();
-        // The 16-byte netlink header is followed by the address family, the protocol, two unused
-        // bytes, and a bit mask of the socket states to list.
-        request[16..18].copy_from_slice(&[family as u8, libc::IPPROTO_TCP as u8]);
-        request[20..24].copy_from_slice(&(1_u32 << TCP_LISTEN).to_ne_bytes());
-        socket.send(&request, 0)?;
+        // The request starts with the address family, the protocol, two unused bytes, and a bit
+        // mask of the socket states to list.
+        let mut request = [0; REQUEST_BYTES];
+        request[..2].copy_from_slice(&[family as u8, libc::IPPROTO_TCP as u8]);
+        request[4..8].copy_from_slice(&(1_u32 << TCP_LISTEN).to_ne_bytes());
+        let flags = (libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16;
+        socket.send(&netlink_message(SOCK_DIAG_BY_FAMILY, flags, &request), 0)?;
         while listeners.add_from_datagram(&socket.recv_from_full()?.0)?.is_continue() {}
     }
     Ok(listeners)
+}
+
+/// Puts a netlink header, whose sequence number and port are zero, in front of `payload`.
+fn netlink_message(kind: u16, flags: u16, payload: &[u8]) -> Vec<u8> {
+    let length = (size_of::<libc::nlmsghdr>() + payload.len()) as u32;
+    let mut message = Vec::from(length.to_ne_bytes());
+    message.extend(kind.to_ne_bytes());
+    message.extend(flags.to_ne_bytes());
+    message.resize(size_of::<libc::nlmsghdr>(), 0);
+    message.extend(payload);
+    message
 }
 
 impl TcpListeners {
@@ -140,7 +148,7 @@ impl TcpListeners {
     /// end of the response.
     fn add_from_datagram(&mut self, mut datagram: &[u8]) -> io::Result<ControlFlow<()>> {
         while !datagram.is_empty() {
-            let message = NetlinkBuffer::new_checked(datagram).map_err(io::Error::other)?;
+            let message = NetlinkBuffer::new(datagram).map_err(io::Error::other)?;
             let parts = message.payload().split_at_checked(RESPONSE_HEAD_BYTES);
             let describes_socket = message.message_type() == SOCK_DIAG_BY_FAMILY;
             let Some((head, attributes)) = parts.filter(|_| describes_socket) else {
@@ -161,7 +169,7 @@ impl TcpListeners {
                 _ => <[u8; 16]>::try_from(&head[8..24]).map(IpAddr::from),
             };
             self.tcp.insert(SocketAddr::new(ip.map_err(io::Error::other)?.to_canonical(), port));
-            let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
+            let mut attributes = NlasIterator::new(attributes).map_err(io::Error::other)?;
             if attributes
                 .any(|attribute| attribute.kind() == INET_DIAG_SKV6ONLY && attribute.value() == [1])
             {
@@ -187,12 +195,7 @@ mod tests {
 
     #[test]
     fn a_sock_diag_error_is_not_treated_as_an_empty_list() {
-        let message = |kind: u16, payload: &[u8]| {
-            let mut message = NetlinkBuffer::new([&[0; 16][..], payload].concat());
-            message.set_length(16 + u32::try_from(payload.len()).unwrap());
-            message.set_message_type(kind);
-            message.into_inner()
-        };
+        let message = |kind: u16, payload: &[u8]| netlink_message(kind, 0, payload);
         let end = |error: i32| message(libc::NLMSG_DONE as u16, &error.to_ne_bytes());
         let mut head = [0; RESPONSE_HEAD_BYTES];
         head[..12].copy_from_slice(&[2, TCP_LISTEN, 0, 0, 0, 80, 0, 0, 127, 0, 0, 1]);

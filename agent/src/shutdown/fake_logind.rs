@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use skiff_test_needs::scaled;
 use zbus::Connection;
 use zbus::object_server::SignalEmitter;
-use zbus::zvariant;
 
 use crate::dbus::testing::TestDbusDaemon;
 
@@ -46,11 +45,10 @@ impl FakeLogind {
         let state = FakeLogindState { locks: vec![], delay, conf_dir, begun: false };
         let state = Arc::new(Mutex::new(state));
         let bus = zbus::connection::Builder::address(address.as_str())
-            .and_then(|bus| bus.name("org.freedesktop.login1"))
-            .and_then(|bus| bus.name("org.freedesktop.systemd1"))
-            .and_then(|bus| bus.serve_at(PATH, LogindManagerInterface(state.clone())))
-            .and_then(|bus| bus.serve_at("/org/freedesktop/systemd1", Systemd(state.clone())))
-            .unwrap();
+            .name("org.freedesktop.login1")
+            .name("org.freedesktop.systemd1")
+            .serve_at(PATH, LogindManagerInterface(state.clone()))
+            .serve_at("/org/freedesktop/systemd1", Systemd(state.clone()));
         let bus = bus.build().await.unwrap();
         Self { address, _daemon: daemon, bus, state }
     }
@@ -100,7 +98,7 @@ struct LogindManagerInterface(Arc<Mutex<FakeLogindState>>);
 
 #[zbus::interface(name = "org.freedesktop.login1.Manager")]
 impl LogindManagerInterface {
-    fn inhibit(&self, what: &str, who: &str, _why: &str, mode: &str) -> zvariant::OwnedFd {
+    fn inhibit(&self, what: &str, who: &str, _why: &str, mode: &str) -> zbus::OwnedFd {
         assert_eq!((what, who, mode), ("shutdown", "skiff", "delay"));
         let (ours, theirs) = nix::unistd::pipe().unwrap();
         self.0.lock().locks.push(ours);

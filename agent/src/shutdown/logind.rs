@@ -7,8 +7,7 @@ use anyhow::Context as _;
 use futures::StreamExt;
 use nix::sys::signal::Signal;
 use zbus::proxy::SignalStream;
-use zbus::zvariant::OwnedFd;
-use zbus::{Connection, Proxy};
+use zbus::{Connection, OwnedFd, OwnedVariant, Proxy};
 
 use crate::dbus;
 
@@ -50,7 +49,7 @@ impl Logind {
     /// signal a change for every property.
     async fn read_property<T>(&self, name: &str) -> anyhow::Result<T>
     where
-        T: TryFrom<zbus::zvariant::OwnedValue>,
+        T: TryFrom<OwnedVariant>,
         T::Error: Into<zbus::Error>,
     {
         let properties = zbus::fdo::PropertiesProxy::new(
