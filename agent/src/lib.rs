@@ -12,7 +12,7 @@
 //! - [`volume`] prepares volumes, and [`env`](mod@env) prepares environment variables.
 //! - [`probe`] runs probes.
 //! - [`pause`] pauses pods while their volumes are copied.
-//! - [`skiff_pod_network`] gives each pod an address.
+//! - [`skiff_network_pods`] gives each pod an address.
 //! - `mesh` adds pods to the service mesh. It is an `add_on`.
 //! - [`cgroup`] limits the resources of a pod as a whole.
 //! - [`devices`] assigns GPUs.
@@ -38,7 +38,6 @@ mod agent;
 mod boot;
 pub mod cgroup;
 pub mod cluster_settings;
-mod compat;
 pub mod config;
 mod dbus;
 pub mod devices;
@@ -76,8 +75,7 @@ pub mod usage;
 pub mod volume;
 
 pub use agent::{PodCidrChanged, run, run_with, run_with_issuer};
-pub use compat::network;
-pub use config::{Config, instance_of};
+pub use config::Config;
 pub use join::{
     JoinError, JoinToken, Joined, Renewal, RequestError, TokenError, has_joined, join, token_client,
 };

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 use skiff_util::files::Access;
 
-use crate::config::instance_of;
 use crate::error::ignore_error_kind;
+use crate::instance::instance_of;
 use crate::runtime::docker::Docker;
 use crate::runtime::{Runtime, RuntimeError, labels};
 

@@ -286,10 +286,6 @@ pub struct FakeCgroups {
     inner: Mutex<FakeCgroupState>,
 }
 
-// `RefUnwindSafe` is part of this type's public API. It must be implemented explicitly, because the
-// mutex of `parking_lot` does not implement it.
-impl std::panic::RefUnwindSafe for FakeCgroups {}
-
 #[derive(Debug, Default)]
 struct FakeCgroupState {
     limits: HashMap<String, Limits>,

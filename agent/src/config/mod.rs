@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use skiff_api::quantity::Quantity;
 use skiff_util::ip::{Cidrs, Ips};
 
-pub use crate::instance::instance_of;
+use crate::instance::instance_of;
 use grace_periods::GracePeriods;
 use thresholds::Thresholds;
 

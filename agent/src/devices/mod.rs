@@ -55,11 +55,6 @@ pub struct Devices {
     pub(crate) plugins: Arc<plugin::DevicePlugins>,
 }
 
-// Unwind safety is part of this type's public API. It must be implemented explicitly, because the
-// mutex of `parking_lot` does not implement it.
-impl std::panic::UnwindSafe for Devices {}
-impl std::panic::RefUnwindSafe for Devices {}
-
 /// The devices that are assigned to one pod.
 #[derive(Debug, Default)]
 struct AssignedDevices {

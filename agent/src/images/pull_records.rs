@@ -118,10 +118,6 @@ pub struct PullRecords {
     unreadable: Option<UnreadableRecords>,
 }
 
-// `PullRecords` is part of the released public API, where it is unwind safe. The mutexes of
-// `parking_lot` do not implement this trait, so it is implemented by hand.
-impl std::panic::RefUnwindSafe for PullRecords {}
-
 /// The fallback state if `images.json`, the list of pulled images, cannot be read. The agent must
 /// then assume that any local image was pulled with a secret, and is not meant for all pods.
 #[derive(Debug)]

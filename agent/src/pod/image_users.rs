@@ -109,12 +109,6 @@ pub struct ImageUsersCache {
     users_by_image_id: Mutex<HashMap<String, Arc<OnceCell<Arc<ImageUsers>>>>>,
 }
 
-// In released versions of this crate, `ImageUsersCache` implements `UnwindSafe` and
-// `RefUnwindSafe`, and other code may rely on that. The compiler does not derive these traits for a
-// type with a `parking_lot` mutex, so they are implemented explicitly.
-impl std::panic::UnwindSafe for ImageUsersCache {}
-impl std::panic::RefUnwindSafe for ImageUsersCache {}
-
 impl ImageUsersCache {
     /// Returns the users and groups of an image. The first call for an image reads them from its
     /// files, and later calls use the cache.

@@ -56,11 +56,6 @@ struct ResourceFlags {
     allowed_resize_generation: AtomicI64,
 }
 
-// In released versions of this crate, `Inbox` implements `RefUnwindSafe`, and other code may rely
-// on that. The compiler does not derive this trait for a type with a `parking_lot` mutex, so it is
-// implemented explicitly.
-impl std::panic::RefUnwindSafe for Inbox {}
-
 /// The messages that have arrived since the worker last read its inbox.
 #[derive(Default)]
 pub(super) struct UnreadWorkerMessages {

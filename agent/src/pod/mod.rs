@@ -44,8 +44,6 @@ pub mod read_write_once_pod;
 pub mod resources;
 pub(crate) mod shim_groups;
 
-pub use crate::compat::restart;
-
 #[cfg(test)]
 pub(crate) mod fake_api;
 #[cfg(test)]

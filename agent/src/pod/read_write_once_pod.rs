@@ -21,10 +21,6 @@ pub struct ReadWriteOncePodClaims {
     owners: Mutex<HashMap<(String, String), String>>,
 }
 
-// `ReadWriteOncePodClaims` is public and was released as unwind safe. The locks of `parking_lot` do
-// not implement this trait, so it is implemented by hand.
-impl std::panic::RefUnwindSafe for ReadWriteOncePodClaims {}
-
 impl ReadWriteOncePodClaims {
     /// Makes `pod` the owner of the claim. `others` are the pods of this node. Returns an error if
     /// another of these pods already owns the claim.

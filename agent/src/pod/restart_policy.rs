@@ -116,13 +116,6 @@ fn rule_matches_exit_code(rule: &ContainerRestartRule, exit_code: i32) -> bool {
     }
 }
 
-/// Always returns `true`, because every init container runs again when its pod gets a new sandbox.
-/// The function is deprecated, and callers no longer need it.
-#[deprecated(note = "always true, because every init container runs again in a new sandbox")]
-pub fn prepares_again(_pod: &Pod, _init: &Container) -> bool {
-    true
-}
-
 /// Whether the pod's `restartPolicy` is `Never`.
 pub fn is_once(pod: &Pod) -> bool {
     spec(pod).restart_policy.as_deref() == Some("Never")

@@ -21,8 +21,6 @@ use skiff_api::pod::port_number;
 use skiff_http::{HandshakeFailure, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
-pub use crate::compat::probe_http::{get, is_plain_answer};
-
 /// The maximum number of bytes to read from a response body.
 pub(super) const MAX_BODY_BYTES: usize = 10 * 1024;
 

@@ -24,7 +24,6 @@ const DIRS_VISIBLE_TO_SNAP: [&str; 7] =
 
 /// The description of a container engine that is able to run pods.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Engine {
     /// The engine's release number, such as `28.5.2`.
     pub version: String,

@@ -75,12 +75,6 @@ pub struct Docker {
     watchlist: exit_watch::Watchlist,
 }
 
-// The struct `Docker` must implement `UnwindSafe` and `RefUnwindSafe`, because that is part of this
-// crate's published API. The compiler does not add these traits, because the struct contains
-// `parking_lot` locks. So they are implemented by hand.
-impl std::panic::UnwindSafe for Docker {}
-impl std::panic::RefUnwindSafe for Docker {}
-
 impl Docker {
     /// Creates a client for the Docker daemon at `socket`. The client connects at its first call.
     pub fn new(socket: impl Into<PathBuf>) -> Self {

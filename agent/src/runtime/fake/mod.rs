@@ -38,10 +38,6 @@ pub struct FakeRuntime {
     cpu_limit_lifted: Notify,
 }
 
-// `FakeRuntime` is part of the released public API, where it is unwind safe. The mutexes of
-// `parking_lot` do not implement this trait, so it is implemented by hand.
-impl std::panic::RefUnwindSafe for FakeRuntime {}
-
 #[derive(Default)]
 struct FakeRuntimeState {
     containers: BTreeMap<String, Container>,
