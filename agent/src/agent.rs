@@ -16,7 +16,7 @@ use tracing::{error, info, warn};
 use crate::account_pods::AccountPods;
 use crate::add_on::AddOn;
 use crate::cgroup::HostCgroups;
-use crate::config::{Config, ContainerOptions};
+use crate::config::Config;
 use crate::devices::facts::Facts;
 use crate::devices::{self, Devices};
 use crate::events::Recorder;
@@ -66,32 +66,12 @@ pub struct PodCidrChanged;
 ///
 /// The pods keep running afterwards. The next agent with the same data directory and node name
 /// adopts them. `lock` is held until this function returns.
+///
+/// If a master runs in the same process, it passes an `issuer` that signs the agent's serving
+/// certificates.
 pub async fn run(
-    lock: NamespaceLock,
-    config: Config,
-    client: kube::Client,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
-    run_with(lock, config, ContainerOptions::default(), client, cancel).await
-}
-
-/// Runs the node agent like [`run`], but with the given options for containers.
-pub async fn run_with(
-    lock: NamespaceLock,
-    config: Config,
-    options: ContainerOptions,
-    client: kube::Client,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
-    run_with_issuer(lock, config, options, None, client, cancel).await
-}
-
-/// Runs the node agent like [`run_with`]. If a master runs in the same process, it passes an
-/// `issuer` that signs the agent's serving certificates.
-pub async fn run_with_issuer(
     _lock: NamespaceLock,
     config: Config,
-    options: ContainerOptions,
     issuer: Option<server::Issuer>,
     client: kube::Client,
     cancel: CancellationToken,
@@ -105,7 +85,7 @@ pub async fn run_with_issuer(
 
     // Register the node, and report its status.
     let (runtime_tx, runtime_rx) = watch::channel(Some("not asked yet".to_owned()));
-    let registered = Agent::register_node(config, options, client, runtime_rx, &mut tasks).await?;
+    let registered = Agent::register_node(config, client, runtime_rx, &mut tasks).await?;
     let Some(mut agent) = registered else { return Ok(()) };
     let node = agent.node.clone();
     let api_back = agent.api_back.clone();
@@ -125,11 +105,8 @@ pub async fn run_with_issuer(
 
     // Start the network and the plug-ins, and then run pods.
     let ctx = Arc::new(agent.prepare_pods(pod_cidr, sandbox_image, objects, probes).await?);
-    let workers = ctx.pods.clone();
-    let manager = Manager::new(ctx, workers, runtime_tx, api_back, cancel.clone());
-    let manager = manager
-        .with_static_pods(manifests)
-        .pause_pod_watch_while_runtime_hangs(node.runtime_hangs());
+    let manager =
+        Manager::new(ctx, manifests, runtime_tx, node.runtime_hangs(), api_back, cancel.clone());
     tasks.spawn("pods", manager.run());
     tasks.supervise(&node).await
 }
@@ -137,7 +114,6 @@ pub async fn run_with_issuer(
 /// The state that the steps of the agent's start-up share.
 struct Agent<'a> {
     config: Config,
-    options: ContainerOptions,
     client: kube::Client,
     runtime: Arc<dyn Runtime>,
     metrics: Metrics,
@@ -159,13 +135,12 @@ impl<'a> Agent<'a> {
     /// first.
     async fn register_node(
         config: Config,
-        options: ContainerOptions,
         client: kube::Client,
         runtime_rx: watch::Receiver<Option<String>>,
         tasks: &'a mut AgentTasks,
     ) -> anyhow::Result<Option<Self>> {
         let docker =
-            Docker::new(&config.docker_socket).with_seccomp_default(options.seccomp_default);
+            Docker::new(&config.docker_socket).with_seccomp_default(config.seccomp_default);
         let docker = Arc::new(
             docker.with_container_cache(config.container_labels(), Layout::of(&config.data_dir)),
         );
@@ -201,14 +176,9 @@ impl<'a> Agent<'a> {
             shutdown_rx: Some(shutdown_tx.subscribe()),
         };
         tasks.spawn("node", node.clone().run(registered, health, api_back.clone(), tasks.token()));
-        workers.unsafe_sysctls.get_or_init(|| options.allowed_unsafe_sysctls);
-        if options.pods_per_shim > 1 {
-            workers.shim_groups.get_or_init(|| ShimGroups::new(options.pods_per_shim));
-        }
         let images = new_image_manager(&config, client.clone(), runtime.clone());
         Ok(Some(Self {
             config,
-            options,
             client,
             runtime,
             metrics,
@@ -251,11 +221,14 @@ impl<'a> Agent<'a> {
             Shutdown::new(config, workers.clone(), recorder.clone(), self.shutdown_tx.clone());
         tasks.spawn("shutdown", shutdown.run(tasks.token()));
 
-        let backend =
-            new_server_backend(config, self.runtime.clone(), workers.clone(), self.metrics.clone())
-                .with_shared_volumes(shared)
-                .with_images(self.images.clone())
-                .with_container_options(self.options);
+        let backend = server::backend::NodeBackend::new(
+            config,
+            self.runtime.clone(),
+            workers.clone(),
+            self.metrics.clone(),
+            self.images.clone(),
+            Some(shared),
+        );
         let listener = TcpListener::bind(config.listen).await.with_context(|| {
             format!(
                 "cannot serve logs and exec on {}; check whether another agent already listens \
@@ -271,7 +244,7 @@ impl<'a> Agent<'a> {
         };
         let space =
             DiskSpace::new(&config.data_dir, config.thresholds.clone(), Some(self.runtime.clone()));
-        let serving = server::run_with_options(
+        let serving = server::run(
             skiff_http::Listeners::with_private(listener, skiff_util::ip::Family::V4.private()),
             settings,
             client.clone(),
@@ -314,7 +287,7 @@ impl<'a> Agent<'a> {
     ) -> anyhow::Result<Context> {
         let network = self.open_network(pod_cidr).await?;
         let devices = self.detect_devices_and_serve_plugins().await;
-        let policies = self.start_network(network.clone());
+        let add_ons = self.start_network(network.clone());
         self.start_plugins(&devices);
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let engine = daemon::process(&self.config.docker_socket);
@@ -323,7 +296,8 @@ impl<'a> Agent<'a> {
             client: self.client,
             runtime: self.runtime,
             network,
-            policies: Some(policies),
+            add_ons,
+            shim_groups: ShimGroups::new(self.config.pods_per_shim),
             images: self.images,
             image_users: Default::default(),
             single_pod_claims: Default::default(),
@@ -399,8 +373,8 @@ impl<'a> Agent<'a> {
     }
 
     /// Reports that the pod network is ready, and starts the tasks for routes, NetworkPolicies and
-    /// the mesh.
-    fn start_network(&mut self, network: Arc<PodNetwork>) -> skiff_network_policy::Gate {
+    /// the mesh. Returns the add-ons that take part in each pod's lifecycle.
+    fn start_network(&mut self, network: Arc<PodNetwork>) -> Vec<Arc<dyn AddOn>> {
         let Self { config, client, node, tasks, .. } = self;
         self.network_tx.send_replace(None);
         let account_pods: Arc<dyn AddOn> =
@@ -420,9 +394,9 @@ impl<'a> Agent<'a> {
         tasks.spawn("status of network policies", reporting);
         let mesh = Mesh::new(config, client.clone());
         let workers = self.workers.clone();
-        workers.add_ons.get_or_init(|| vec![account_pods, mesh.clone()]);
+        let add_ons: Vec<Arc<dyn AddOn>> = vec![Arc::new(policies), account_pods, mesh.clone()];
         tasks.spawn_cancellable("mesh", mesh.run(move || workers.wake_all()));
-        policies
+        add_ons
     }
 
     /// Starts the CSI support, and watches the directory in which CSI drivers and device plug-ins
@@ -446,7 +420,7 @@ impl<'a> Agent<'a> {
     async fn start_cgroups(&mut self) -> HostCgroups {
         let Config { docker_socket, instance, .. } = &self.config;
         let mut cgroups = HostCgroups::new(self.runtime.clone(), docker_socket, instance);
-        if !self.options.single_process_oom_kill
+        if !self.config.single_process_oom_kill
             && let Some(oom_group_task) = cgroups.kill_whole_containers_on_oom().await
         {
             self.tasks.spawn_cancellable("OOM groups", oom_group_task);
@@ -574,34 +548,13 @@ async fn wait_for_sandbox_image(
     }
 }
 
-/// Creates the backend through which the agent's HTTP server reaches this node's pods and metrics.
-fn new_server_backend(
-    config: &Config,
-    runtime: Arc<dyn Runtime>,
-    workers: Arc<PodWorkers>,
-    metrics: Metrics,
-) -> server::backend::Node {
-    let workers_for_pods = workers.clone();
-    let workers_for_metrics = workers.clone();
-    let node = config.node_name.clone();
-    let pods = move || {
-        let items = workers_for_pods.pods();
-        let items: Vec<_> = items.iter().map(AsRef::as_ref).collect();
-        serde_json::json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
-    };
-    let render_metrics = move || metrics.render(&node, &workers_for_metrics.pods());
-    server::backend::Node::new(runtime, &config.instance, &config.node_name, pods, render_metrics)
-        .with_workers(workers, config)
-        .configured(config)
-}
-
 /// Creates the image manager, which can also fetch images from other nodes.
 fn new_image_manager(config: &Config, client: kube::Client, runtime: Arc<dyn Runtime>) -> Images {
     let peers = ClusterPeers::new(client, &config.node_name, &config.server_ca_pem);
     let records = PullRecords::open(&config.data_dir);
     Images::new(runtime)
-        .with(Arc::new(peers), records)
-        .within(config.image_gc)
+        .with_peers(Arc::new(peers), records)
+        .with_gc_thresholds(config.image_gc)
         .with_registry_credentials_file(config.data_dir.join("agent/config.json"))
 }
 

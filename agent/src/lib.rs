@@ -6,7 +6,7 @@
 //!
 //! The modules, in the best order for reading:
 //!
-//! - [`runtime`] puts Docker behind a trait, and has an in-memory fake.
+//! - [`runtime`] puts Docker behind a trait.
 //! - [`pod`] decides what a pod needs (`plan`, `status`) and acts on it (`apply`).
 //! - [`images`] pulls images from a registry or from another node.
 //! - [`volume`] prepares volumes, and [`env`](mod@env) prepares environment variables.
@@ -74,10 +74,13 @@ mod tree_size;
 pub mod usage;
 pub mod volume;
 
-pub use agent::{PodCidrChanged, run, run_with, run_with_issuer};
+#[cfg(test)]
+mod tests;
+
+pub use agent::{PodCidrChanged, run};
 pub use config::Config;
 pub use join::{
     JoinError, JoinToken, Joined, Renewal, RequestError, TokenError, has_joined, join, token_client,
 };
 pub use namespace_lock::{NamespaceLock, NamespaceLockError};
-pub use teardown::{NetworkUser, Removed, need_own_docker, network_user, teardown, teardown_with};
+pub use teardown::{NetworkUser, Removed, TeardownScope, need_own_docker, network_user, teardown};

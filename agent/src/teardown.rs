@@ -28,6 +28,18 @@ pub struct Removed {
     pub images: usize,
 }
 
+/// Says whether a teardown also removes what all installations in a network namespace share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TeardownScope {
+    /// Only the node's own pods are removed, because another installation uses the pod network.
+    Pods,
+    /// The pod network is removed too. Skiff's images are kept, so that the node does not have to
+    /// build them again at its next start.
+    PodsAndNetwork,
+    /// The pod network and Skiff's unused images are removed too.
+    Everything,
+}
+
 /// A machine can have several Skiff installations, each with its own data directory. This type says
 /// how another installation uses the pod network of this network namespace. It does so either
 /// through a running node agent, or only through pods.
@@ -76,26 +88,14 @@ fn foreign_pods<'a>(sandboxes: &'a [Container], our_instance_ids: &[String]) -> 
 /// files and mounts. Persistent volumes are kept, because they contain the user's data. Afterwards,
 /// the user may start the node under a new node name.
 ///
-/// If `shared` is true, the pod network of this network namespace and the sandbox image are removed
-/// too. In that case, no other installation may be using them.
+/// `scope` says what else is removed.
 ///
 /// The Docker socket that the node last used takes precedence over `docker_socket`. The function is
 /// safe to repeat. It continues after a failure, and returns all failures.
 pub async fn teardown(
     data_dir: &Path,
     docker_socket: &Path,
-    shared: bool,
-) -> Result<Removed, Vec<String>> {
-    teardown_with(data_dir, docker_socket, shared, false).await
-}
-
-/// Works like [`teardown`]. If `keep_images` is true, Skiff's images are kept, so that the node
-/// does not have to build them again at its next start.
-pub async fn teardown_with(
-    data_dir: &Path,
-    docker_socket: &Path,
-    shared: bool,
-    keep_images: bool,
+    scope: TeardownScope,
 ) -> Result<Removed, Vec<String>> {
     need_own_docker(data_dir, docker_socket).await.map_err(|error| vec![error.to_string()])?;
     let socket = instance::docker_socket(data_dir, docker_socket);
@@ -155,14 +155,14 @@ pub async fn teardown_with(
             failures.push(format!("cannot remove Skiff's setting for logind: {error}"));
         }
     }
-    if shared && !keep_images {
+    if scope == TeardownScope::Everything {
         match sandbox_image::remove_unused(runtime.as_ref()).await {
             Ok(count) => removed.images = count,
             Err(RuntimeError::Unavailable(_)) => {}
             Err(error) => failures.push(format!("cannot remove the sandbox image: {error}")),
         }
     }
-    if shared {
+    if scope != TeardownScope::Pods {
         failures.extend(packet_counts::remove().await.err().map(|error| chain(&error)));
         failures.extend(network::teardown(data_dir).await.err().map(|error| chain(&error)));
         failures.extend(skiff_network_policy::teardown().await.err().map(|error| chain(&error)));

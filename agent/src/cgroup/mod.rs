@@ -22,13 +22,15 @@
 
 pub mod controllers;
 #[cfg(test)]
+pub(crate) mod fake;
+#[cfg(test)]
 mod fake_systemd;
 pub mod files;
 mod oom_group;
 mod oom_log;
 pub mod slices;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -277,64 +279,6 @@ impl CgroupNames {
         }
         let without_prefix = name.strip_prefix(&format!("system-skiff_{}_", self.instance))?;
         Some(without_prefix.strip_suffix(".slice")?.replace('_', "-"))
-    }
-}
-
-/// Fake cgroups for tests and for nodes without containers.
-#[derive(Debug, Default)]
-pub struct FakeCgroups {
-    inner: Mutex<FakeCgroupState>,
-}
-
-#[derive(Debug, Default)]
-struct FakeCgroupState {
-    limits: HashMap<String, Limits>,
-    failure: Option<String>,
-    missing: Vec<Controller>,
-}
-
-impl FakeCgroups {
-    /// Returns the limits of a pod's cgroup, or `None` if the pod has no cgroup.
-    pub fn limits(&self, uid: &str) -> Option<Limits> {
-        self.inner.lock().limits.get(uid).cloned()
-    }
-
-    /// Simulates a machine that lacks `controller`.
-    pub fn disable(&self, controller: Controller) {
-        self.inner.lock().missing.push(controller);
-    }
-
-    /// Makes every attempt to create or update a pod's cgroup fail with `reason`. With `None`, the
-    /// attempts succeed again.
-    pub fn fail(&self, reason: Option<&str>) {
-        self.inner.lock().failure = reason.map(str::to_owned);
-    }
-}
-
-#[async_trait]
-impl PodCgroups for FakeCgroups {
-    fn missing(&self) -> Vec<Controller> {
-        self.inner.lock().missing.clone()
-    }
-
-    async fn find(&self) {}
-
-    fn pods(&self) -> BTreeSet<String> {
-        self.inner.lock().limits.keys().cloned().collect()
-    }
-
-    async fn ensure(&self, uid: &str, limits: &Limits) -> Result<String, String> {
-        let mut state = self.inner.lock();
-        if let Some(failure) = &state.failure {
-            return Err(failure.clone());
-        }
-        state.limits.insert(uid.to_owned(), limits.clone());
-        Ok(format!("/pod/{uid}"))
-    }
-
-    async fn remove(&self, uid: &str) -> Result<(), String> {
-        self.inner.lock().limits.remove(uid);
-        Ok(())
     }
 }
 

@@ -79,15 +79,6 @@ pub struct Config {
     /// The duration of the node's Lease. The agent renews the Lease four times within this
     /// duration. Default: 40 seconds.
     pub lease_duration: Duration,
-}
-
-/// Options for the seccomp profiles, OOM kills, sysctls and shims of containers.
-///
-/// They are not part of [`Config`], because other crates build that type with a struct literal, and
-/// a new field would break them.
-#[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
-pub struct ContainerOptions {
     /// Whether a container without a seccomp profile gets `RuntimeDefault` instead of
     /// `Unconfined`. Default: true.
     pub seccomp_default: bool,
@@ -96,20 +87,9 @@ pub struct ContainerOptions {
     pub single_process_oom_kill: bool,
     /// The sysctls that pods may set in addition to the safe ones. Each entry is a name, or a
     /// prefix that ends in `*`. Default: none.
-    pub allowed_unsafe_sysctls: &'static [String],
+    pub allowed_unsafe_sysctls: Vec<String>,
     /// The maximum number of pods that share one shim; see [`crate::runtime::shims`]. Default: 1.
     pub pods_per_shim: usize,
-}
-
-impl Default for ContainerOptions {
-    fn default() -> Self {
-        Self {
-            seccomp_default: true,
-            single_process_oom_kill: false,
-            allowed_unsafe_sysctls: &[],
-            pods_per_shim: 1,
-        }
-    }
 }
 
 /// The thresholds of disk usage that control the garbage collection of unused images.
@@ -160,6 +140,10 @@ impl Config {
             reserved: BTreeMap::new(),
             max_pods: 110,
             lease_duration: Duration::from_secs(40),
+            seccomp_default: true,
+            single_process_oom_kill: false,
+            allowed_unsafe_sysctls: Vec::new(),
+            pods_per_shim: 1,
         }
     }
 

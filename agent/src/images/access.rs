@@ -64,12 +64,6 @@ impl Access {
         Self::Bearers(secrets.into_iter().flat_map(PullSecret::fingerprints).collect())
     }
 
-    /// Creates the access rule for an image that was pulled with `secret`: only pods with that
-    /// secret may use the image. If the pull needed no secret, every pod may use the image.
-    pub fn given_to(secret: Option<&PullSecret>) -> Self {
-        secret.map_or(Self::Everybody, |secret| Self::of([secret]))
-    }
-
     /// Returns whether this rule lets a pod use the image. `pod` is the set of the pod's image pull
     /// secrets. [`Self::of`] builds that set as a value of this same type.
     pub fn permits(&self, pod: &Self) -> bool {
@@ -140,7 +134,7 @@ mod tests {
 
     #[test]
     fn secrets_match_by_uid_or_by_credentials() {
-        let given = Access::given_to(Some(&pull_secret("a", "old")));
+        let given = Access::of([&pull_secret("a", "old")]);
         let cases = [
             ("the same", vec![pull_secret("a", "old")], true),
             ("its password has changed", vec![pull_secret("a", "new")], true),
@@ -151,16 +145,16 @@ mod tests {
         ];
         for (name, secrets, expected) in cases {
             assert_eq!(given.permits(&Access::of(&secrets)), expected, "{name}");
-            assert!(Access::given_to(None).permits(&Access::of(&secrets)), "{name}");
+            assert!(Access::Everybody.permits(&Access::of(&secrets)), "{name}");
         }
         assert!(!given.to_string().contains("old"), "no password is kept");
     }
 
     #[test]
     fn access_is_extended_and_serialized() {
-        let mut access = Access::given_to(Some(&pull_secret("a", "1")));
-        assert!(!access.extend(Access::given_to(Some(&pull_secret("a", "1")))));
-        assert!(access.extend(Access::given_to(Some(&pull_secret("b", "2")))));
+        let mut access = Access::of([&pull_secret("a", "1")]);
+        assert!(!access.extend(Access::of([&pull_secret("a", "1")])));
+        assert!(access.extend(Access::of([&pull_secret("b", "2")])));
         for uid in ["a", "b"] {
             assert!(access.permits(&Access::of(&[pull_secret(uid, "3")])), "{uid}");
         }

@@ -110,17 +110,8 @@ pub struct Images {
     image_added: Arc<Notify>,
 }
 
-/// The result of a successful image pull.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pulled {
-    /// The image that is now on this node.
-    pub image: Image,
-    /// The other node that provided the image, or `None` if the image came from a registry.
-    pub node: Option<String>,
-}
-
 /// An image that a pull has provided. It comes from the registry or from a node of the cluster.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(crate) struct ObtainedImage {
     pub(crate) image: Image,
     /// The node whose copy of the image is used. It is `None` if the registry provided the image.
@@ -128,7 +119,7 @@ pub(crate) struct ObtainedImage {
 }
 
 /// Describes a pull that uses the image of a node of the cluster instead of the registry's image.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(crate) struct NodeCopy {
     /// The error of the failed pull from the registry. It is `None` if the registry was not asked,
     /// because the other node has its own image of this name.
@@ -209,12 +200,12 @@ impl Images {
     }
 
     /// Sets the disk usage thresholds for image garbage collection.
-    pub fn within(self, thresholds: GcThresholds) -> Self {
+    pub fn with_gc_thresholds(self, thresholds: GcThresholds) -> Self {
         Self { gc_thresholds: thresholds, ..self }
     }
 
     /// Sets the other nodes that can provide images, and the records that store pulls.
-    pub fn with(self, peers: Arc<dyn Peers>, records: PullRecords) -> Self {
+    pub fn with_peers(self, peers: Arc<dyn Peers>, records: PullRecords) -> Self {
         Self { peers, records: Arc::new(records), ..self }
     }
 
@@ -260,21 +251,10 @@ impl Images {
     /// Pulls the image `name`. Tries the own images of the other nodes, then the registry with each
     /// set of credentials, and then any image of the other nodes. Reports progress to
     /// `on_progress`, unless another task is already pulling the image.
-    pub async fn pull(
-        &self,
-        name: &str,
-        secrets: &[PullSecret],
-        on_progress: &(dyn Fn(Progress) + Send + Sync),
-    ) -> Result<Pulled, ImageError> {
-        let ObtainedImage { image, node_copy } =
-            self.pull_with_policy(name, Policy::IfNotPresent, secrets, on_progress).await?;
-        Ok(Pulled { image, node: node_copy.map(|copy| copy.node) })
-    }
-
-    /// Pulls an image like [`Self::pull`]. If the registry fails but a node of the cluster has the
-    /// image, the result also contains the registry's error. A pull that has begun continues even
-    /// if the caller drops this future.
-    pub(crate) async fn pull_with_policy(
+    ///
+    /// If the registry fails but a node of the cluster has the image, the result also contains the
+    /// registry's error. A pull that has begun continues even if the caller drops this future.
+    pub(crate) async fn pull(
         &self,
         name: &str,
         policy: Policy,

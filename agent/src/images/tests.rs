@@ -77,9 +77,10 @@ async fn after_a_broken_transfer_the_next_node_is_tried() {
     ];
     for (others, expected) in cases {
         let images = Images::new(Arc::new(FakeRuntime::new()));
-        let images = images.with(Arc::new(ScriptedPeers(others)), PullRecords::default());
-        let pulled = images.pull("a:1", &[], &|_| {}).await;
-        let outcome = pulled.map(|pulled| pulled.node.unwrap()).map_err(|why| why.to_string());
+        let images = images.with_peers(Arc::new(ScriptedPeers(others)), PullRecords::default());
+        let pulled = images.pull("a:1", Policy::IfNotPresent, &[], &|_| {}).await;
+        let outcome =
+            pulled.map(|pulled| pulled.node_copy.unwrap().node).map_err(|why| why.to_string());
         assert_eq!(outcome, expected.map(str::to_owned).map_err(str::to_owned));
         let noted = images.records.all().remove("docker.io/library/a:1");
         let noted = noted.map(|record| record.access);
@@ -111,8 +112,9 @@ async fn the_own_image_of_another_node_wins_against_the_registry() {
         let fake = Arc::new(FakeRuntime::new());
         fake.add_remote_image("a:1");
         let builders = ScriptedPeers(Vec::from_iter(behaviour.map(|behaviour| ("n", behaviour))));
-        let images = Images::new(fake).with(Arc::new(Builders(builders)), PullRecords::default());
-        let obtained = images.pull_with_policy("a:1", policy, &[], &|_| {}).await.ok();
+        let images =
+            Images::new(fake).with_peers(Arc::new(Builders(builders)), PullRecords::default());
+        let obtained = images.pull("a:1", policy, &[], &|_| {}).await.ok();
         let source = obtained
             .map(|obtained| obtained.node_copy.map_or("registry".to_owned(), |copy| copy.node));
         assert_eq!(source.as_deref(), expected, "{name}");
@@ -125,7 +127,7 @@ async fn an_image_that_skiff_pulled_from_a_registry_is_no_own_image() {
     fake.add_image("built:1");
     fake.add_remote_image("pulled:1");
     let images = Images::new(fake);
-    images.pull("pulled:1", &[], &|_| {}).await.unwrap();
+    images.pull("pulled:1", Policy::IfNotPresent, &[], &|_| {}).await.unwrap();
     images.load(image_archive("loaded:1")).await.unwrap();
     let original = Some(Ownership::Original);
     for (name, expected) in
@@ -154,7 +156,7 @@ async fn only_the_copy_of_an_own_image_is_offered_as_an_own_image() {
         let records = PullRecords::open(dir.path());
         records.brought("a:1", &id, Access::Everybody, Timestamp::now());
         records.record_origin(&id, source);
-        let images = Images::new(fake).with(Arc::new(Alone), PullRecords::open(dir.path()));
+        let images = Images::new(fake).with_peers(Arc::new(Alone), PullRecords::open(dir.path()));
         assert_eq!(images.ownership("a:1").await.unwrap(), expected, "{source:?}");
     }
 }
@@ -175,9 +177,9 @@ async fn any_copy_replaces_the_own_image_of_a_node_that_is_down() {
     let fake = Arc::new(FakeRuntime::new());
     fake.add_remote_image("a:1");
     let peers = BuilderIsDown(ScriptedPeers(vec![("n", PeerBehaviour::Send)]));
-    let images = Images::new(fake).with(Arc::new(peers), PullRecords::default());
-    let pulled = images.pull("a:1", &[], &|_| {}).await.unwrap();
-    assert_eq!(pulled.node.as_deref(), Some("n"));
+    let images = Images::new(fake).with_peers(Arc::new(peers), PullRecords::default());
+    let pulled = images.pull("a:1", Policy::IfNotPresent, &[], &|_| {}).await.unwrap();
+    assert_eq!(pulled.node_copy.as_ref().unwrap().node, "n");
 }
 
 #[tokio::test]
@@ -198,8 +200,8 @@ async fn pods_with_the_same_secrets_share_a_pull() {
         let on_progress = |_| {};
         let both = async {
             tokio::join!(
-                images.pull("a:1", &first_secrets, &on_progress),
-                images.pull("a:1", &second_secrets, &on_progress)
+                images.pull("a:1", Policy::IfNotPresent, &first_secrets, &on_progress),
+                images.pull("a:1", Policy::IfNotPresent, &second_secrets, &on_progress)
             )
         };
         let (both, ()) = tokio::join!(both, async { drop(guard) });
@@ -233,11 +235,11 @@ async fn only_a_successful_pull_opens_the_image_of_an_interrupted_one() {
     fake.add_image("a:1");
     let image = images.now("a:1").await.unwrap().unwrap();
     for secrets in [vec![], vec![pull_secret("wrong")]] {
-        images.pull("a:1", &secrets, &|_| {}).await.unwrap_err();
+        images.pull("a:1", Policy::IfNotPresent, &secrets, &|_| {}).await.unwrap_err();
         assert!(!images.access(&image).permits(&Access::of(&secrets)));
     }
     fake.add_remote_image("a:1");
-    images.pull("a:1", &right, &|_| {}).await.unwrap();
+    images.pull("a:1", Policy::IfNotPresent, &right, &|_| {}).await.unwrap();
     assert_eq!(images.access(&image), Access::of(&right));
 }
 
@@ -250,8 +252,9 @@ async fn the_users_image_is_neither_replaced_nor_restricted() {
             fake.add_remote_image("a:1");
         }
         let others = Arc::new(ScriptedPeers(vec![("n", PeerBehaviour::Send)]));
-        let images = Images::new(fake.clone()).with(others, PullRecords::default());
-        let pulled = images.pull("a:1", &[pull_secret("a")], &|_| {}).await.unwrap();
+        let images = Images::new(fake.clone()).with_peers(others, PullRecords::default());
+        let pulled =
+            images.pull("a:1", Policy::IfNotPresent, &[pull_secret("a")], &|_| {}).await.unwrap();
         assert_eq!(images.access(&pulled.image), Access::Everybody);
         assert!(!fake.calls().iter().any(|call| call.starts_with("load")));
     }
@@ -264,12 +267,14 @@ async fn a_private_pull_needs_its_record_but_the_nodes_login_does_not() {
     let fake = Arc::new(FakeRuntime::new());
     let logins = dir.path().join("config.json");
     fake.add_remote_image("a:1");
-    let images = Images::new(fake).with(Arc::new(Alone), PullRecords::open(dir.path()));
+    let images = Images::new(fake).with_peers(Arc::new(Alone), PullRecords::open(dir.path()));
     let images = images.with_registry_credentials_file(logins.clone());
-    let error = images.pull("a:1", &[pull_secret("a")], &|_| {}).await.unwrap_err();
+    let error =
+        images.pull("a:1", Policy::IfNotPresent, &[pull_secret("a")], &|_| {}).await.unwrap_err();
     assert!(error.to_string().contains("cannot record"), "{error}");
     std::fs::write(logins, r#"{"auths": {"docker.io": {"auth": "dTpw"}}}"#).unwrap();
-    let pulled = images.pull("a:1", &[pull_secret("a")], &|_| {}).await.unwrap();
+    let pulled =
+        images.pull("a:1", Policy::IfNotPresent, &[pull_secret("a")], &|_| {}).await.unwrap();
     assert_eq!(images.access(&pulled.image), Access::Everybody);
 }
 
@@ -292,13 +297,16 @@ async fn damaged_records_open_no_image() {
         let fake = Arc::new(FakeRuntime::new());
         fake.add_image("a:1");
         let others = Arc::new(ScriptedPeers(vec![("n", PeerBehaviour::Send)]));
-        let images = Images::new(fake.clone()).with(others, PullRecords::open(dir.path()));
+        let images = Images::new(fake.clone()).with_peers(others, PullRecords::open(dir.path()));
         assert!(images.unreadable_records_error().unwrap().contains("images.json"), "{start}");
         let image = images.now("a:1").await.unwrap().unwrap();
-        images.pull("a:1", &[pull_secret("wrong")], &|_| {}).await.unwrap_err();
+        images
+            .pull("a:1", Policy::IfNotPresent, &[pull_secret("wrong")], &|_| {})
+            .await
+            .unwrap_err();
         assert_eq!(images.access(&image), Access::of([]), "{start}");
         fake.add_remote_image("a:1");
-        images.pull("a:1", &[pull_secret("right")], &|_| {}).await.unwrap();
+        images.pull("a:1", Policy::IfNotPresent, &[pull_secret("right")], &|_| {}).await.unwrap();
         assert_eq!(images.access(&image), Access::of(&[pull_secret("right")]), "{start}");
         images.load(image_archive("a:1")).await.unwrap();
         assert_eq!(images.access(&image), Access::Everybody, "{start}");
@@ -318,12 +326,16 @@ async fn an_interrupted_pull_does_not_withhold_the_users_image() {
     let dir = tempfile::tempdir().unwrap();
     fake.add_image("a:1");
     let start = || {
-        Images::new(fake.clone()).with(Arc::new(UnresponsivePeers), PullRecords::open(dir.path()))
+        Images::new(fake.clone())
+            .with_peers(Arc::new(UnresponsivePeers), PullRecords::open(dir.path()))
     };
     assert!(
-        tokio::time::timeout(PEER_READ_TIMEOUT, start().pull("a:1", &[pull_secret("a")], &|_| {}))
-            .await
-            .is_err()
+        tokio::time::timeout(
+            PEER_READ_TIMEOUT,
+            start().pull("a:1", Policy::IfNotPresent, &[pull_secret("a")], &|_| {})
+        )
+        .await
+        .is_err()
     );
     let images = start();
     let preloaded = images.now("a:1").await.unwrap().unwrap();
@@ -338,9 +350,9 @@ async fn pulling_an_unchanged_image_protects_it_from_garbage_collection() {
     let before = Timestamp::now();
     fake.add_remote_image("a:1");
     let images = Images::new(fake);
-    images.pull("a:1", &[], &|_| {}).await.unwrap();
+    images.pull("a:1", Policy::IfNotPresent, &[], &|_| {}).await.unwrap();
     images.records.used("a:1", Timestamp::UNIX_EPOCH);
-    images.pull("a:1", &[], &|_| {}).await.unwrap();
+    images.pull("a:1", Policy::IfNotPresent, &[], &|_| {}).await.unwrap();
     assert_eq!(images.remove_unused(before).await.unwrap(), 0);
 }
 
@@ -349,8 +361,12 @@ async fn a_pull_outlasts_its_caller() {
     let fake = Arc::new(FakeRuntime::new());
     let others =
         Arc::new(ScriptedPeers(vec![("z", PeerBehaviour::GoSilent), ("n", PeerBehaviour::Send)]));
-    let images = Images::new(fake).with(others, PullRecords::default());
-    let early = tokio::time::timeout(PEER_READ_TIMEOUT / 2, images.pull("a:1", &[], &|_| {})).await;
+    let images = Images::new(fake).with_peers(others, PullRecords::default());
+    let early = tokio::time::timeout(
+        PEER_READ_TIMEOUT / 2,
+        images.pull("a:1", Policy::IfNotPresent, &[], &|_| {}),
+    )
+    .await;
     assert!(early.is_err());
     tokio::time::sleep(PEER_READ_TIMEOUT).await;
     assert!(images.local("a:1").await.unwrap().is_some());
@@ -373,13 +389,9 @@ async fn another_nodes_image_never_replaces_a_pulled_or_loaded_one() {
         records.record_origin(&id, origin);
         // Reopen the records to check that the image's origin survives a restart of the agent.
         let others = Arc::new(ScriptedPeers(vec![("n", PeerBehaviour::Send)]));
-        let images = Images::new(fake.clone()).with(others, PullRecords::open(dir.path()));
-        let copy = images
-            .pull_with_policy("a:1", Policy::Always, &[], &|_| {})
-            .await
-            .unwrap()
-            .node_copy
-            .unwrap();
+        let images = Images::new(fake.clone()).with_peers(others, PullRecords::open(dir.path()));
+        let copy =
+            images.pull("a:1", Policy::Always, &[], &|_| {}).await.unwrap().node_copy.unwrap();
         assert_eq!(copy.registry_error.as_deref(), Some("manifest for a:1 not found"));
         assert_eq!(copy.is_kept, is_kept);
         assert_eq!(fake.calls().iter().any(|call| call.starts_with("load")), !is_kept);
@@ -401,12 +413,13 @@ async fn a_loaded_image_is_collected_only_without_its_tag() {
 async fn a_load_ends_the_pull_of_its_name() {
     let others =
         Arc::new(ScriptedPeers(vec![("z", PeerBehaviour::GoSilent), ("n", PeerBehaviour::Send)]));
-    let images = Images::new(Arc::new(FakeRuntime::new())).with(others, PullRecords::default());
+    let images =
+        Images::new(Arc::new(FakeRuntime::new())).with_peers(others, PullRecords::default());
     let load = async {
         tokio::time::sleep(PEER_READ_TIMEOUT / 2).await;
         images.load(image_archive("a:1")).await.unwrap();
     };
-    let (pulled, ()) = tokio::join!(images.pull("a:1", &[], &|_| {}), load);
+    let (pulled, ()) = tokio::join!(images.pull("a:1", Policy::IfNotPresent, &[], &|_| {}), load);
     assert_eq!(pulled.unwrap_err().to_string(), "the image was loaded or removed during its pull");
 }
 
@@ -414,13 +427,14 @@ async fn a_load_ends_the_pull_of_its_name() {
 async fn a_removal_ends_the_first_pull_of_its_name() {
     let others =
         Arc::new(ScriptedPeers(vec![("z", PeerBehaviour::GoSilent), ("n", PeerBehaviour::Send)]));
-    let images = Images::new(Arc::new(FakeRuntime::new())).with(others, PullRecords::default());
+    let images =
+        Images::new(Arc::new(FakeRuntime::new())).with_peers(others, PullRecords::default());
     let remove = async {
         tokio::time::sleep(PEER_READ_TIMEOUT / 2).await;
         assert!(images.is_pulling("a:1"));
         images.remove("a:1").await.unwrap();
     };
-    let (pulled, ()) = tokio::join!(images.pull("a:1", &[], &|_| {}), remove);
+    let (pulled, ()) = tokio::join!(images.pull("a:1", Policy::IfNotPresent, &[], &|_| {}), remove);
     pulled.unwrap_err();
     assert!(!images.is_pulling("a:1") && images.now("a:1").await.unwrap().is_none());
 }
@@ -434,8 +448,9 @@ async fn a_second_node_of_a_lab_records_its_own_login() {
     let mut secrets = Vec::new();
     for node in ["one", "two"] {
         let records = PullRecords::open(&lab.path().join(node));
-        let images = Images::new(fake.clone()).with(Arc::new(Alone), records);
-        let pulled = images.pull("a:1", &[pull_secret(node)], &|_| {}).await.unwrap();
+        let images = Images::new(fake.clone()).with_peers(Arc::new(Alone), records);
+        let pulled =
+            images.pull("a:1", Policy::IfNotPresent, &[pull_secret(node)], &|_| {}).await.unwrap();
         secrets.push(pull_secret(node));
         assert_eq!(images.access(&pulled.image), Access::of(&secrets));
     }

@@ -36,7 +36,6 @@ use tracing::info;
 
 use crate::config::Config;
 use crate::runtime::docker::Docker;
-use crate::runtime::fake::FakeRuntime;
 use crate::runtime::{Runtime, RuntimeError, labels};
 use gate::ClosedGate;
 pub use gate::PauseGate;
@@ -91,13 +90,6 @@ impl PodPauses {
         let instance = config.instance.clone();
         let data_dir = config.data_dir.clone();
         Self { runtime, gates, instance, data_dir, tasks: TaskTracker::new(), cancel }
-    }
-
-    /// Creates the pauses for a server that runs without an agent, and so has no pods to pause.
-    pub(crate) fn without_pods(data_dir: &Path) -> Self {
-        let runtime = Arc::new(FakeRuntime::new());
-        let config = Config::new("", data_dir);
-        Self::new(runtime, PauseGates::default(), &config, CancellationToken::new())
     }
 
     /// Begins to resume the containers that a killed agent has left paused. Call this before

@@ -22,6 +22,7 @@ use super::container::Owner;
 use super::image_users::ImageUsersCache;
 use super::objects::Objects;
 use super::read_write_once_pod::ReadWriteOncePodClaims;
+use super::shim_groups::ShimGroups;
 use super::workers::PodWorkers;
 use crate::add_on::{AddOn, SandboxStep};
 use crate::cgroup::PodCgroups;
@@ -75,8 +76,11 @@ pub struct Context {
     pub runtime: Arc<dyn Runtime>,
     /// The pod network.
     pub network: Arc<dyn Network>,
-    /// Enforces NetworkPolicies. It is `None` if the node uses a fake pod network.
-    pub policies: Option<skiff_network_policy::Gate>,
+    /// The agent's optional features that take part in a pod's lifecycle, in the order in which
+    /// they are called. NetworkPolicies come first.
+    pub(crate) add_ons: Vec<Arc<dyn AddOn>>,
+    /// Chooses the shims of new sandboxes. It is `None` unless several pods share a shim.
+    pub(crate) shim_groups: Option<ShimGroups>,
     /// Manages the cgroups of pods that have pod-level limits.
     pub cgroups: Arc<dyn PodCgroups>,
     /// Finds and pulls images.
@@ -149,17 +153,10 @@ impl Context {
         pod: &Pod,
         step: SandboxStep<'_>,
     ) -> Result<(), AgentStepError> {
-        for add_on in self.add_ons() {
+        for add_on in &self.add_ons {
             add_on.handle_sandbox_network_step(pod, step).await?;
         }
         Ok(())
-    }
-
-    /// Returns the agent's optional features that take part in a pod's lifecycle, such as the
-    /// service mesh. NetworkPolicies come first in the list.
-    pub(super) fn add_ons(&self) -> Vec<&dyn AddOn> {
-        let other_add_ons = self.pods.add_ons.get().into_iter().flatten().map(Arc::as_ref);
-        self.policies.iter().map(|gate| gate as &dyn AddOn).chain(other_add_ons).collect()
     }
 
     /// Decides whether this node runs a new pod, and allocates the pod's devices. Returns `None` if
@@ -170,7 +167,7 @@ impl Context {
             pressures: *self.pressures.borrow(),
             shutting_down: *self.shutting_down.borrow(),
         };
-        let unsafe_sysctls = self.pods.unsafe_sysctls.get().copied().unwrap_or_default();
+        let unsafe_sysctls = &self.config.allowed_unsafe_sysctls;
         if let Some(refusal) = check_machine_can_run_pod(pod, &host, unsafe_sysctls) {
             return Some(refusal);
         }

@@ -58,7 +58,12 @@ pub struct Manager {
     /// Notified when the API server is available again after an outage. The agent then starts a new
     /// watch of the node's pods, because the connection of the old watch may be dead.
     api_recovered: Arc<Notify>,
-    /// Tells whether the container runtime has stopped responding.
+    /// Tells whether the container runtime has stopped responding. During that time, the manager
+    /// postpones changes of pods from the API.
+    ///
+    /// When the runtime hangs, the node controller marks the node's pods as not ready. The agent
+    /// still remembers their containers as running. If it reacted to that change, it would wrongly
+    /// mark the pods as ready again.
     runtime_hangs_rx: watch::Receiver<bool>,
     /// The running workers, each of which returns its pod's UID. A task that deletes a mirror pod
     /// returns an empty string.
@@ -93,46 +98,29 @@ impl Manager {
     /// `api_recovered` when the API server is available again after an outage.
     pub fn new(
         ctx: Arc<Context>,
-        workers: Arc<PodWorkers>,
+        manifests: Option<ManifestDir>,
         runtime_tx: watch::Sender<Option<String>>,
+        runtime_hangs_rx: watch::Receiver<bool>,
         api_recovered: Arc<Notify>,
         cancel: CancellationToken,
     ) -> Self {
         Self {
+            workers: ctx.pods.clone(),
             ctx,
-            workers,
             runtime_tx,
             api_recovered,
-            runtime_hangs_rx: watch::channel(false).1,
+            runtime_hangs_rx,
             tasks: JoinSet::new(),
             containers_by_pod: BTreeMap::new(),
             changed_container_ids: BTreeSet::new(),
             has_full_pod_list: false,
             listed_pods_without_worker: Vec::new(),
-            manifests: None,
+            manifests,
             static_pod_mirrors: BTreeMap::new(),
             waiting_pods: BTreeMap::new(),
             trim_memory_at: None,
             cancel,
         }
-    }
-
-    /// Makes the manager also run the static pods whose manifests are in this directory.
-    pub fn with_static_pods(self, manifests: Option<ManifestDir>) -> Self {
-        Self { manifests, ..self }
-    }
-
-    /// Makes the pod manager postpone changes of pods from the API while the container runtime
-    /// hangs.
-    ///
-    /// When the runtime hangs, the node controller marks the node's pods as not ready. The agent
-    /// still remembers their containers as running. If it reacted to that change, it would wrongly
-    /// mark the pods as ready again.
-    pub(crate) fn pause_pod_watch_while_runtime_hangs(
-        self,
-        runtime_hangs_rx: watch::Receiver<bool>,
-    ) -> Self {
-        Self { runtime_hangs_rx, ..self }
     }
 
     /// Starts and supervises a worker task for each pod of this node, until the agent is cancelled.

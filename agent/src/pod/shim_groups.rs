@@ -64,8 +64,13 @@ impl Drop for Reservation<'_> {
 }
 
 impl ShimGroups {
-    pub(crate) fn new(pods_per_shim: usize) -> Self {
-        Self { pods_per_shim, turn: Mutex::default(), changes: watch::Sender::default() }
+    /// Returns `None` if each pod has its own shim.
+    pub(crate) fn new(pods_per_shim: usize) -> Option<Self> {
+        (pods_per_shim > 1).then(|| Self {
+            pods_per_shim,
+            turn: Mutex::default(),
+            changes: watch::Sender::default(),
+        })
     }
 
     /// Chooses the group for the new sandbox of the pod `pod_uid`. `dead_sandbox` is the sandbox

@@ -18,8 +18,6 @@ use tokio::sync::Notify;
 
 use super::inbox::Inbox;
 use super::model::Disruption;
-use super::shim_groups::ShimGroups;
-use crate::add_on::AddOn;
 use crate::pause::PauseGates;
 use crate::probe::Health;
 use crate::volume::Drivers;
@@ -35,15 +33,6 @@ pub struct PodWorkers {
     pub(super) resize_lock: Mutex<()>,
     /// The volume drivers that set up and tear down the pods' volumes.
     pub(crate) drivers: Drivers,
-    /// The agent's optional features that take part in a pod's lifecycle, such as the service mesh.
-    /// NetworkPolicies are stored separately. This field is not set if the agent runs with a fake
-    /// pod network, as in tests.
-    pub(crate) add_ons: OnceLock<Vec<Arc<dyn AddOn>>>,
-    /// The unsafe sysctls that pods may set. See
-    /// [`crate::config::ContainerOptions::allowed_unsafe_sysctls`].
-    pub(crate) unsafe_sysctls: OnceLock<&'static [String]>,
-    /// Chooses the shims of new sandboxes. It is set only if several pods share a shim.
-    pub(crate) shim_groups: OnceLock<ShimGroups>,
     /// Keeps the pauses of pods apart from the workers' other actions.
     pub(crate) pause_gates: PauseGates,
     /// The pod network. It is set as soon as the agent has opened the network.

@@ -7,7 +7,7 @@
 //! The runtime knows only containers and images, not pods. So [`crate::pod`] gives each container
 //! the [`labels`] that identify its pod, and reads them back after the agent restarts.
 //!
-//! There are two implementations: [`docker::Docker`], and the in-memory [`fake::FakeRuntime`] for
+//! There are two implementations: [`docker::Docker`], and the in-memory `FakeRuntime` for
 //! tests. Both pass the same tests in `conformance`.
 
 mod api_version;
@@ -15,7 +15,6 @@ pub(crate) mod cgroups;
 pub mod daemon;
 pub mod docker;
 pub mod engine;
-pub mod fake;
 pub mod image_name;
 mod inspected;
 pub mod labels;
@@ -30,6 +29,8 @@ mod streams;
 
 #[cfg(test)]
 mod conformance;
+#[cfg(test)]
+pub(crate) mod fake;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

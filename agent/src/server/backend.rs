@@ -12,15 +12,16 @@ use std::{
 };
 
 use async_trait::async_trait;
+use k8s_openapi::api::core::v1::Pod;
 use nix::sched::{CloneFlags, setns};
 use serde_json::{Value, json};
-use skiff_api::untyped::{Place as _, items};
 use tokio::net::TcpStream;
 
 use super::configz;
-use crate::config::{Config, ContainerOptions};
+use crate::config::Config;
 use crate::images::Images;
 use crate::layout::Layout;
+use crate::metrics::Metrics;
 use crate::pause::PauseGate;
 use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Runtime, RuntimeError, State, labels};
@@ -52,52 +53,51 @@ pub enum BackendError {
     Network(#[from] io::Error),
 }
 
+/// Selects one of the runs of a container that has been restarted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Run {
+    /// The newest run.
+    Latest,
+    /// The run before the newest one, as for `kubectl logs --previous`.
+    Previous,
+}
+
 /// The operations that the agent's HTTPS server needs from the node.
 #[async_trait]
 pub trait Backend: Send + Sync + 'static {
     /// Returns the node's container runtime.
     fn runtime(&self) -> &dyn Runtime;
 
-    /// Finds the newest container with this name in a pod. If `previous` is true, finds the
-    /// container that ran before it instead.
+    /// Finds one run of the container with this name in a pod.
     async fn container(
         &self,
         namespace: &str,
         pod: &str,
         container: &str,
-        previous: bool,
+        run: Run,
     ) -> Result<Container, BackendError>;
 
     /// Returns the gate at which work on the pod with this UID waits while the pod is paused.
-    fn pause_gate(&self, _uid: &str) -> PauseGate {
-        PauseGate::default()
-    }
+    fn pause_gate(&self, uid: &str) -> PauseGate;
 
     /// Connects to `port` on the loopback address inside the pod.
     async fn dial(&self, namespace: &str, pod: &str, port: u16) -> Result<TcpStream, BackendError>;
 
-    /// Returns the pod's current IP address. The default implementation takes it from the pod's
-    /// status, unless the pod has finished.
-    fn address(&self, namespace: &str, pod: &str) -> Option<IpAddr> {
-        pod_ip_from_status(&self.pods(), namespace, pod)
-    }
+    /// Returns the pod's current IP address.
+    fn address(&self, namespace: &str, pod: &str) -> Option<IpAddr>;
 
     /// Returns the agent's pods as a PodList.
     fn pods(&self) -> Value;
 
     /// Returns those of the agent's pods whose UID is in `uids`.
-    fn pods_with(&self, uids: &BTreeSet<&str>) -> Vec<Value> {
-        filter_pods_by_uid(&self.pods(), uids)
-    }
+    fn pods_with(&self, uids: &BTreeSet<&str>) -> Vec<Value>;
 
     /// Returns the pods that have running containers in the runtime. The result is a PodList that
     /// contains only names and containers.
     async fn running_pods(&self) -> Result<Value, BackendError>;
 
     /// Lists the node's running containers.
-    async fn running(&self) -> Result<Vec<Container>, BackendError> {
-        Err(BackendError::BadState("this node does not list its containers".into()))
-    }
+    async fn running(&self) -> Result<Vec<Container>, BackendError>;
 
     /// Returns the agent's metrics in Prometheus' text format.
     fn metrics(&self) -> String;
@@ -110,9 +110,7 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Returns the component that manages volumes of the class `shared` on this node, if there is
     /// one.
-    fn shared_volumes(&self) -> Option<&Shared> {
-        None
-    }
+    fn shared_volumes(&self) -> Option<&Shared>;
 
     /// Returns the component that measures the resource usage of the node and its pods.
     fn meter(&self) -> &Meter;
@@ -125,90 +123,52 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Returns the directory in which this node has the log directories `pods` and `containers`.
     /// Each node of a lab has its own.
-    fn pod_logs_parent_dir(&self) -> PathBuf {
-        self.log_dir().to_owned()
-    }
+    fn pod_logs_parent_dir(&self) -> PathBuf;
 }
 
 /// The implementation of [`Backend`] for a real node. The agent's HTTPS server uses it to reach the
 /// node's containers. It finds containers in the runtime by their labels.
-pub struct Node {
+pub struct NodeBackend {
     runtime: Arc<dyn Runtime>,
     instance: String,
     node: String,
-    pods: Box<dyn Fn() -> Value + Send + Sync>,
-    metrics: Box<dyn Fn() -> String + Send + Sync>,
+    node_ip: Option<IpAddr>,
+    workers: Arc<PodWorkers>,
+    metrics: Metrics,
     images: Images,
     shared: Option<Shared>,
-    data_dir: Option<PathBuf>,
+    data_dir: PathBuf,
     volumes_dir: PathBuf,
     meter: Meter,
-    /// The node's pod workers, together with the node's IP address.
-    workers: Option<(Arc<PodWorkers>, IpAddr)>,
     settings: Value,
 }
 
-impl Node {
-    /// Creates the backend for the node called `node` in the Skiff installation `instance`. The
-    /// functions `pods` and `metrics` return the agent's current pods and metrics.
-    pub fn new(
+impl NodeBackend {
+    /// Creates the backend for the node that `config` describes.
+    pub(crate) fn new(
+        config: &Config,
         runtime: Arc<dyn Runtime>,
-        instance: &str,
-        node: &str,
-        pods: impl Fn() -> Value + Send + Sync + 'static,
-        metrics: impl Fn() -> String + Send + Sync + 'static,
+        workers: Arc<PodWorkers>,
+        metrics: Metrics,
+        images: Images,
+        shared: Option<Shared>,
     ) -> Self {
+        let meter = Meter::new(runtime.clone(), &config.instance, &config.node_name)
+            .with_pods(workers.clone(), &config.data_dir);
         Self {
-            images: Images::new(runtime.clone()),
-            meter: Meter::new(runtime.clone(), instance, node),
-            data_dir: None,
-            volumes_dir: PathBuf::new(),
-            shared: None,
-            workers: None,
-            settings: Value::Null,
             runtime,
-            instance: instance.to_owned(),
-            node: node.to_owned(),
-            pods: Box::new(pods),
-            metrics: Box::new(metrics),
+            instance: config.instance.clone(),
+            node: config.node_name.clone(),
+            node_ip: config.node_ips.iter().next(),
+            workers,
+            metrics,
+            images,
+            shared,
+            data_dir: config.data_dir.clone(),
+            volumes_dir: volumes_dir(&config.data_dir),
+            meter,
+            settings: configz::kubelet_configuration(config),
         }
-    }
-}
-
-impl Node {
-    /// Sets the image manager that the server uses.
-    pub fn with_images(self, images: Images) -> Self {
-        Self { images, ..self }
-    }
-
-    pub(crate) fn with_shared_volumes(self, shared: Shared) -> Self {
-        Self { shared: Some(shared), ..self }
-    }
-
-    /// Takes the directory of local volumes and the settings for `/configz` from the agent's
-    /// configuration.
-    pub fn configured(self, config: &Config) -> Self {
-        let settings = configz::kubelet_configuration(config);
-        let data_dir = Some(config.data_dir.clone());
-        Self { data_dir, volumes_dir: volumes_dir(&config.data_dir), settings, ..self }
-    }
-
-    /// Adds the node's pod workers. They tell the backend the pods' resource usage and IP
-    /// addresses.
-    pub(crate) fn with_workers(self, workers: Arc<PodWorkers>, config: &Config) -> Self {
-        let meter = self.meter.with_pods(workers.clone(), &config.data_dir);
-        Self { meter, workers: Some(workers).zip(config.node_ips.iter().next()), ..self }
-    }
-
-    /// Adds the container options to the settings that `/configz` shows. Call this after the method
-    /// [`Self::configured`], because that method replaces all settings.
-    pub(crate) fn with_container_options(mut self, options: ContainerOptions) -> Self {
-        self.settings.put(&["seccompDefault"], Value::from(options.seccomp_default));
-        self.settings.put(&["singleProcessOOMKill"], Value::from(options.single_process_oom_kill));
-        if let allowed @ [_, ..] = options.allowed_unsafe_sysctls {
-            self.settings.put(&["allowedUnsafeSysctls"], Value::from(allowed));
-        }
-        self
     }
 
     /// Finds the running container `name` of a pod. This avoids listing all of Docker's containers,
@@ -223,7 +183,7 @@ impl Node {
         pod: &str,
         name: &str,
     ) -> Option<Container> {
-        let mut matching_pods = self.workers.as_ref()?.0.pods();
+        let mut matching_pods = self.workers.pods();
         matching_pods.retain(|candidate| {
             candidate.metadata.namespace.as_deref() == Some(namespace)
                 && candidate.metadata.name.as_deref() == Some(pod)
@@ -233,13 +193,13 @@ impl Node {
             container.label(labels::POD_UID) == skiff_api::pod::uid(only_pod)
                 && container.label(labels::CONTAINER) == name
         });
-        let newest = pick_newest_or_previous(candidates.collect(), false)?;
+        let newest = pick_run(candidates.collect(), Run::Latest)?;
         self.runtime.inspect(&newest.id).await.ok().filter(Container::is_running)
     }
 }
 
 #[async_trait]
-impl Backend for Node {
+impl Backend for NodeBackend {
     fn runtime(&self) -> &dyn Runtime {
         &*self.runtime
     }
@@ -249,9 +209,9 @@ impl Backend for Node {
         namespace: &str,
         pod: &str,
         container: &str,
-        previous: bool,
+        run: Run,
     ) -> Result<Container, BackendError> {
-        if !previous
+        if run == Run::Latest
             && let Some(found) = self.find_running_container(namespace, pod, container).await
         {
             return Ok(found);
@@ -259,16 +219,17 @@ impl Backend for Node {
         let wanted = labels::of_container(&self.instance, &self.node, namespace, pod, container);
         let found = self.runtime.list(&wanted).await?;
         // During a restart back-off, the container that exited last is also the newest container.
-        // So for `previous`, prefer the container that the pod's status reports in `lastState`.
-        let last_terminated_id = if previous {
+        // So for the previous run, prefer the container that the pod's status reports in `lastState`.
+        let last_terminated_id = if run == Run::Previous {
             last_terminated_container_id(&self.pods(), namespace, pod, container)
         } else {
             None
         };
         let reported = last_terminated_id
             .and_then(|id| found.iter().find(|candidate| candidate.id == id).cloned());
-        reported.or_else(|| pick_newest_or_previous(found, previous)).ok_or_else(|| {
-            let what = if previous { "previous terminated container" } else { "container" };
+        reported.or_else(|| pick_run(found, run)).ok_or_else(|| {
+            let what =
+                if run == Run::Previous { "previous terminated container" } else { "container" };
             BackendError::NotFound(format!(
                 "{what} {container:?} in pod {pod:?} of namespace {namespace:?} not found"
             ))
@@ -276,7 +237,7 @@ impl Backend for Node {
     }
 
     async fn dial(&self, namespace: &str, pod: &str, port: u16) -> Result<TcpStream, BackendError> {
-        let sandbox = self.container(namespace, pod, labels::SANDBOX, false).await?;
+        let sandbox = self.container(namespace, pod, labels::SANDBOX, Run::Latest).await?;
         let State::Running { pid, .. } = sandbox.state else {
             return Err(BackendError::BadState(format!("pod {pod:?} is not running")));
         };
@@ -292,25 +253,22 @@ impl Backend for Node {
     }
 
     fn pause_gate(&self, uid: &str) -> PauseGate {
-        self.workers.as_ref().map(|(workers, _)| workers.pause_gates.of(uid)).unwrap_or_default()
+        self.workers.pause_gates.of(uid)
     }
 
     fn address(&self, namespace: &str, pod: &str) -> Option<IpAddr> {
-        match &self.workers {
-            Some((workers, node_ip)) => workers.pod_address(namespace, pod, *node_ip),
-            None => pod_ip_from_status(&self.pods(), namespace, pod),
-        }
+        self.workers.pod_address(namespace, pod, self.node_ip?)
     }
 
     fn pods(&self) -> Value {
-        (self.pods)()
+        let pods = self.workers.pods();
+        let items: Vec<&Pod> = pods.iter().map(Arc::as_ref).collect();
+        json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
     }
 
     fn pods_with(&self, uids: &BTreeSet<&str>) -> Vec<Value> {
-        let Some((workers, _)) = &self.workers else {
-            return filter_pods_by_uid(&self.pods(), uids);
-        };
-        let pods = workers.pods().into_iter().filter(|pod| uids.contains(skiff_api::pod::uid(pod)));
+        let pods =
+            self.workers.pods().into_iter().filter(|pod| uids.contains(skiff_api::pod::uid(pod)));
         pods.map(|pod| json!(*pod)).collect()
     }
 
@@ -324,7 +282,7 @@ impl Backend for Node {
     }
 
     fn metrics(&self) -> String {
-        (self.metrics)()
+        self.metrics.render(&self.node, &self.workers.pods())
     }
 
     fn images(&self) -> &Images {
@@ -352,10 +310,7 @@ impl Backend for Node {
     }
 
     fn pod_logs_parent_dir(&self) -> PathBuf {
-        match &self.data_dir {
-            Some(data_dir) => Layout::of(data_dir).log_dir(),
-            None => LOG_DIR.into(),
-        }
+        Layout::of(&self.data_dir).log_dir()
     }
 }
 
@@ -394,24 +349,12 @@ fn connect_in_pod_netns(pid: i32, port: u16) -> io::Result<StdTcpStream> {
     Ok(stream)
 }
 
-/// Returns the pods in the PodList `pods` whose UID is in `uids`.
-fn filter_pods_by_uid(pods: &Value, uids: &BTreeSet<&str>) -> Vec<Value> {
-    let all = items(&pods["items"]).iter();
-    all.filter(|pod| uids.contains(skiff_api::meta::uid(pod))).cloned().collect()
-}
-
 /// Finds a pod in the PodList `pods`, and returns its status.
 fn find_pod_status<'a>(pods: &'a Value, namespace: &str, pod: &str) -> Option<&'a Value> {
     let is_wanted = |item: &&Value| {
         item["metadata"]["namespace"] == namespace && item["metadata"]["name"] == pod
     };
     Some(&pods["items"].as_array()?.iter().find(is_wanted)?["status"])
-}
-
-fn pod_ip_from_status(pods: &Value, namespace: &str, pod: &str) -> Option<IpAddr> {
-    let status = find_pod_status(pods, namespace, pod)?;
-    let is_finished = status["phase"].as_str().is_some_and(skiff_api::pod::is_terminal_phase);
-    status["podIP"].as_str().filter(|_| !is_finished)?.parse().ok()
 }
 
 /// Returns the id of the terminated container that the pod's status shows under `lastState`.
@@ -429,9 +372,8 @@ fn last_terminated_container_id(
     id.strip_prefix("docker://").map(str::to_owned)
 }
 
-/// Picks the newest of several containers that have the same name in a pod. If `previous` is true,
-/// picks the second newest.
-fn pick_newest_or_previous(mut containers: Vec<Container>, previous: bool) -> Option<Container> {
+/// Picks one run from several containers that have the same name in a pod.
+fn pick_run(mut containers: Vec<Container>, run: Run) -> Option<Container> {
     let attempt =
         |container: &Container| container.label(labels::ATTEMPT).parse::<u64>().unwrap_or(0);
     // A new pod with the same name may exist while the old pod is being cleaned up. Keep only the
@@ -441,7 +383,7 @@ fn pick_newest_or_previous(mut containers: Vec<Container>, previous: bool) -> Op
     containers.retain(|container| container.label(labels::POD_UID) == uid);
     // Sort by attempt number first, because the clock may have been set back between two attempts.
     containers.sort_by_key(|container| (attempt(container), container.created));
-    containers.into_iter().nth_back(usize::from(previous))
+    containers.into_iter().nth_back(usize::from(run == Run::Previous))
 }
 
 #[cfg(test)]
@@ -474,18 +416,6 @@ mod tests {
         assert_eq!(last_terminated_container_id(&pods, "ns", "p", "a").as_deref(), Some("c2"));
         assert_eq!(last_terminated_container_id(&pods, "ns", "p", "b"), None, "it never ended");
         assert_eq!(last_terminated_container_id(&pods, "other", "p", "a"), None);
-    }
-
-    #[test]
-    fn only_unfinished_pods_report_an_address() {
-        let pod = |phase: &str| {
-            let status = json!({"phase": phase, "podIP": "10.244.1.2"});
-            json!({"metadata": {"namespace": "a", "name": phase}, "status": status})
-        };
-        let pods = json!({"items": [pod("Running"), pod("Failed")]});
-        assert_eq!(pod_ip_from_status(&pods, "a", "Running"), Some([10, 244, 1, 2].into()));
-        assert_eq!(pod_ip_from_status(&pods, "b", "Running"), None);
-        assert_eq!(pod_ip_from_status(&pods, "a", "Failed"), None);
     }
 
     #[test]
@@ -526,16 +456,16 @@ mod tests {
             ]
         };
         let id = |found: Option<Container>| found.map(|found| found.id);
-        assert_eq!(id(pick_newest_or_previous(all(), false)).as_deref(), Some("c2"));
-        assert_eq!(id(pick_newest_or_previous(all(), true)).as_deref(), Some("c1"));
-        assert_eq!(id(pick_newest_or_previous(vec![], false)), None);
+        assert_eq!(id(pick_run(all(), Run::Latest)).as_deref(), Some("c2"));
+        assert_eq!(id(pick_run(all(), Run::Previous)).as_deref(), Some("c1"));
+        assert_eq!(id(pick_run(vec![], Run::Latest)), None);
         let set_back =
             vec![test_container("c1", "new", "0", 20), test_container("c2", "new", "1", 5)];
-        assert_eq!(id(pick_newest_or_previous(set_back, false)).as_deref(), Some("c2"));
+        assert_eq!(id(pick_run(set_back, Run::Latest)).as_deref(), Some("c2"));
         let fresh =
             vec![test_container("c1", "new", "0", 20), test_container("old", "old", "5", 10)];
         assert_eq!(
-            id(pick_newest_or_previous(fresh, true)),
+            id(pick_run(fresh, Run::Previous)),
             None,
             "another pod's container is no previous one"
         );

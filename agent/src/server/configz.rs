@@ -56,12 +56,17 @@ pub fn kubelet_configuration(config: &Config) -> Value {
         "port": config.listen.port(),
         "registerNode": true,
         "registerWithTaints": taints,
+        "seccompDefault": config.seccomp_default,
         "serverTLSBootstrap": true,
         "shutdownGracePeriodByPodPriority": ranks,
+        "singleProcessOOMKill": config.single_process_oom_kill,
         "systemReserved": (config.reserved.iter())
             .map(|(name, amount)| (name.clone(), json!(amount.to_string())))
             .collect::<Map<String, Value>>(),
     });
+    if !config.allowed_unsafe_sysctls.is_empty() {
+        document.put(&["allowedUnsafeSysctls"], json!(config.allowed_unsafe_sysctls));
+    }
     if let Some(dir) = &config.static_pods {
         document.put(&["staticPodPath"], json!(dir));
     }
@@ -115,6 +120,8 @@ mod tests {
             ("evictionPressureTransitionPeriod", json!("5m0s")),
             ("registerWithTaints", json!([{"key": "own", "value": "x", "effect": "NoExecute"}])),
             ("podPidsLimit", json!(512)),
+            ("seccompDefault", json!(true)),
+            ("allowedUnsafeSysctls", Value::Null),
             ("maxPods", json!(110)),
             ("clusterDNS", json!(["10.96.0.10"])),
             ("staticPodPath", Value::Null),

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use super::{
     SharedBackend,
-    backend::{Backend, BackendError},
+    backend::{Backend, BackendError, Run},
     byte_queue::{self, PayloadSize},
     exec_session::{copy_session_streams, internal_error_status},
     upgrade::{self, InvalidQuery, RequestedUpgrade},
@@ -150,7 +150,7 @@ async fn serve_exec_or_attach(
         Ok(wanted) => wanted,
         Err(error) => return (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
     };
-    let container = match node.container(&namespace, &pod, &name, false).await {
+    let container = match node.container(&namespace, &pod, &name, Run::Latest).await {
         Ok(container) if container.is_running() => container,
         Ok(_) => {
             let message = format!("container {name:?} in pod {pod:?} is not running");

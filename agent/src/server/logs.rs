@@ -14,7 +14,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
 use super::{
-    backend::{Backend, BackendError},
+    backend::{Backend, BackendError, Run},
     upgrade,
     websocket::{self, ChannelEncoding},
 };
@@ -61,7 +61,8 @@ pub(super) async fn serve_container_log(
     Query(query): Query<LogQuery>,
     request: Request,
 ) -> Result<Response, BackendError> {
-    let found = node.container(&namespace, &pod, &container, query.previous).await?;
+    let run = if query.previous { Run::Previous } else { Run::Latest };
+    let found = node.container(&namespace, &pod, &container, run).await?;
     // Reject a container that has not started. Docker would send an empty log and close the stream,
     // even if the client wants to follow the log.
     if found.state == runtime::State::Created {

@@ -67,10 +67,10 @@ impl VolumeRequestVerifier {
     /// Checks that the current controller sent a request to assign shared volumes to this node.
     /// That controller writes its id into an annotation of the Node, and `sender` must be the same
     /// id.
-    pub(super) async fn confirm_sender(&self, sender: Option<&str>) -> io::Result<()> {
+    pub(super) async fn confirm_sender(&self, sender: &str) -> io::Result<()> {
         let annotated_sender = self.read_controller_id_from_node().await?;
         self.require_confirmation(
-            annotated_sender.as_deref() == sender,
+            annotated_sender.as_deref() == Some(sender),
             "this assignment of shared volumes",
         )
     }
@@ -202,10 +202,9 @@ mod tests {
     #[tokio::test]
     async fn only_the_controller_in_the_nodes_annotation_may_assign_volumes() {
         let (api, master) = fake_api_and_verifier();
-        master.confirm_sender(Some("1")).await.unwrap();
-        assert!(master.confirm_sender(Some("2")).await.is_err());
-        assert!(master.confirm_sender(None).await.is_err());
+        master.confirm_sender("1").await.unwrap();
+        assert!(master.confirm_sender("2").await.is_err());
         api.set_api_server_down(true);
-        assert!(master.confirm_sender(Some("1")).await.is_err());
+        assert!(master.confirm_sender("1").await.is_err());
     }
 }

@@ -59,7 +59,7 @@ use hyper_util::{
 use serde_json::Value;
 use skiff_http::Listeners;
 use skiff_util::panics::{Work, guard};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -104,21 +104,9 @@ pub(crate) struct VolumeAccess {
 /// Runs the agent's HTTPS server on `listener` until it is cancelled. First obtains a serving
 /// certificate, and later renews the certificate before it expires. `client` must authenticate to
 /// the API server as this node.
-pub async fn run(
-    listener: TcpListener,
-    settings: Settings,
-    client: kube::Client,
-    backend: Arc<dyn Backend>,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
-    let space = DiskSpace::new(&settings.data_dir, Default::default(), None);
-    let volumes = VolumeAccess { space, pauses: PodPauses::without_pods(&settings.data_dir) };
-    run_with_options(listener.into(), settings, client, None, backend, volumes, cancel).await
-}
-
-/// Runs the server like [`run`], but with more options. `issuer` can issue the serving certificate
-/// without the API.
-pub(crate) async fn run_with_options(
+///
+/// An `issuer` can issue the serving certificate without the API.
+pub(crate) async fn run(
     listener: Listeners,
     settings: Settings,
     client: kube::Client,
@@ -145,8 +133,7 @@ pub(crate) async fn run_with_options(
     ));
     let master =
         master::VolumeRequestVerifier { client: client.clone(), node: settings.node_name.clone() };
-    let router = build_router(backend, reviewer)
-        .layer(Extension(master))
+    let router = build_router(backend, reviewer, master)
         .merge(volume_transfer::volume_transfer_router(transfers.clone()));
     tokio::join!(
         serve_routes(listener, tls, router, client, cancel.clone()),
@@ -273,7 +260,11 @@ async fn serve_tls_connection(
     }
 }
 
-fn build_router(backend: SharedBackend, reviewer: token_access::SharedReviewer) -> Router {
+fn build_router(
+    backend: SharedBackend,
+    reviewer: token_access::SharedReviewer,
+    master: master::VolumeRequestVerifier,
+) -> Router {
     // The streaming routes accept two methods, because WebSocket clients use GET and SPDY clients
     // use POST.
     let api_server_routes = Router::new()
@@ -311,6 +302,7 @@ fn build_router(backend: SharedBackend, reviewer: token_access::SharedReviewer) 
         .route("/networkPolicyCounters", get(network_policy_counters))
         .route("/localVolumes/{name}", delete(volumes::remove_volume))
         .route("/localVolumes/{name}/size/{bytes}", axum::routing::put(volumes::set_volume_size))
+        .layer(Extension(master))
         .layer(DefaultBodyLimit::disable())
         .layer(middleware::from_fn(request_log::log_request))
         .layer(middleware::from_fn(require_api_server));

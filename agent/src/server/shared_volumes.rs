@@ -19,10 +19,8 @@ type ErrorResponse = (StatusCode, String);
 
 #[derive(Deserialize)]
 pub(super) struct Origin {
-    /// The id of the shared volume controller that sent this HTTP request. It is missing if that
-    /// controller belongs to an earlier Skiff release. Such a controller may be the leader during
-    /// an upgrade.
-    sender: Option<String>,
+    /// The id of the shared volume controller that sent this HTTP request.
+    sender: String,
 }
 
 /// Handles `PUT /sharedVolumes?sender=ID`. The controller's request tells the node which shared
@@ -30,15 +28,13 @@ pub(super) struct Origin {
 /// The response describes the resulting state of the node's shared volumes.
 pub(super) async fn assign_shared_volumes_to_node(
     State(node): State<Arc<dyn Backend>>,
-    master: Option<Extension<VolumeRequestVerifier>>,
+    Extension(master): Extension<VolumeRequestVerifier>,
     Query(origin): Query<Origin>,
     Json(body): Json<Value>,
 ) -> Result<Json<Report>, ErrorResponse> {
     let desired: Assignment = decode_body(&body)?;
     let shared = node.shared_volumes().ok_or((StatusCode::NOT_FOUND, String::new()))?;
-    if let Some(master) = master {
-        master.confirm_sender(origin.sender.as_deref()).await.map_err(forbidden_response)?;
-    }
+    master.confirm_sender(&origin.sender).await.map_err(forbidden_response)?;
     let report = shared.apply_shared_volume_assignment(desired).await;
     report.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")))
 }
@@ -47,14 +43,14 @@ pub(super) async fn assign_shared_volumes_to_node(
 /// storage server).
 pub(super) async fn ensure_nas_directory(
     State(node): State<Arc<dyn Backend>>,
-    master: Option<Extension<VolumeRequestVerifier>>,
+    Extension(master): Extension<VolumeRequestVerifier>,
     Json(body): Json<Value>,
 ) -> Result<(), ErrorResponse> {
     let mut desired: NasDirectory = decode_body(&body)?;
     let data_dir = node.volumes_dir().parent().ok_or((StatusCode::NOT_FOUND, String::new()))?;
     // Only a deletion must be confirmed with the master. A new directory is harmless, and is
     // created before its PersistentVolume exists.
-    if let Some(master) = master.filter(|_| !desired.exists) {
+    if !desired.exists {
         let name = desired.volume.name_any();
         desired.volume = master.confirm_deletion(&name).await.map_err(forbidden_response)?;
     }

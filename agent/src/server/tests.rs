@@ -1,7 +1,11 @@
 //! Tests of the agent's HTTP server on the fake runtime. The streams are tested with a WebSocket
 //! client, in every subprotocol.
 
-use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::Extension;
@@ -18,23 +22,41 @@ use tokio_tungstenite::{
 };
 
 use super::{
-    backend::{Backend, BackendError, Node as RealNode},
+    backend::{Backend, BackendError, NodeBackend, Run},
     build_router,
+    master::VolumeRequestVerifier,
     token_access::{Reviewer, Verdict},
 };
+use crate::config::Config;
 use crate::images::Images;
+use crate::metrics::Metrics;
+use crate::pause::PauseGate;
+use crate::pod::fake_api::FakeApi;
 use crate::runtime::{Container, ContainerSpec, Output, Runtime, fake::FakeRuntime, labels};
 use crate::tls::Caller;
 use crate::usage::Meter;
+use crate::volume::shared::Shared;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A backend that forwards every pod port to the same local test port. Only port 81 refuses
-/// connections.
+/// connections. The only pod that it finds by UID is `u`.
 struct TestBackend {
-    inner: RealNode,
+    inner: NodeBackend,
     pod_port: u16,
     logs: tempfile::TempDir,
+    _data_dir: tempfile::TempDir,
+}
+
+impl TestBackend {
+    fn new(runtime: Arc<FakeRuntime>, pod_port: u16, logs: tempfile::TempDir) -> Self {
+        let data_dir = tempfile::tempdir().unwrap();
+        let config = Config { instance: "i".into(), ..Config::new("n", data_dir.path()) };
+        let metrics = Metrics::new().unwrap();
+        let images = Images::new(runtime.clone());
+        let inner = NodeBackend::new(&config, runtime, Arc::default(), metrics, images, None);
+        Self { inner, pod_port, logs, _data_dir: data_dir }
+    }
 }
 
 #[async_trait]
@@ -48,9 +70,9 @@ impl Backend for TestBackend {
         namespace: &str,
         pod: &str,
         container: &str,
-        previous: bool,
+        run: Run,
     ) -> Result<Container, BackendError> {
-        self.inner.container(namespace, pod, container, previous).await
+        self.inner.container(namespace, pod, container, run).await
     }
 
     async fn dial(&self, _: &str, _: &str, port: u16) -> Result<TcpStream, BackendError> {
@@ -62,6 +84,22 @@ impl Backend for TestBackend {
 
     fn pods(&self) -> Value {
         self.inner.pods()
+    }
+
+    fn pods_with(&self, uids: &BTreeSet<&str>) -> Vec<Value> {
+        Vec::from_iter(uids.get("u").map(|uid| json!({"metadata": {"uid": uid}})))
+    }
+
+    fn pause_gate(&self, uid: &str) -> PauseGate {
+        self.inner.pause_gate(uid)
+    }
+
+    fn address(&self, namespace: &str, pod: &str) -> Option<IpAddr> {
+        self.inner.address(namespace, pod)
+    }
+
+    async fn running(&self) -> Result<Vec<Container>, BackendError> {
+        self.inner.running().await
     }
 
     async fn running_pods(&self) -> Result<Value, BackendError> {
@@ -90,6 +128,14 @@ impl Backend for TestBackend {
 
     fn log_dir(&self) -> &Path {
         self.logs.path()
+    }
+
+    fn pod_logs_parent_dir(&self) -> PathBuf {
+        self.logs.path().to_owned()
+    }
+
+    fn shared_volumes(&self) -> Option<&Shared> {
+        None
     }
 }
 
@@ -142,17 +188,17 @@ async fn start_server_for_caller(caller: Caller, runtime: Arc<FakeRuntime>) -> u
             socket.write_all(b"pong").await.unwrap();
         }
     });
-    let inner = RealNode::new(runtime, "i", "n", || json!({"items": []}), String::new);
     let logs = tempfile::tempdir().unwrap();
     std::fs::create_dir(logs.path().join("apt")).unwrap();
     std::fs::write(logs.path().join("apt/a & b.log"), "news\n").unwrap();
     std::os::unix::fs::symlink("/etc", logs.path().join("out")).unwrap();
-    serve_backend(TestBackend { inner, pod_port, logs }, caller).await
+    serve_backend(TestBackend::new(runtime, pod_port, logs), caller).await
 }
 
 /// Serves the agent's routes on a free port, and returns that port.
 async fn serve_backend(backend: TestBackend, caller: Caller) -> u16 {
-    let router = build_router(Arc::new(backend), Arc::new(FakeTokenReviewer));
+    let master = VolumeRequestVerifier { client: FakeApi::new().client(), node: "n".into() };
+    let router = build_router(Arc::new(backend), Arc::new(FakeTokenReviewer), master);
     let router = router.layer(Extension(caller));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -375,9 +421,7 @@ async fn links_are_followed_only_to_the_logs_of_pods() {
             std::os::unix::fs::symlink(file, links.join(link)).unwrap();
         }
     }
-    let pods = || json!({"items": [{"metadata": {"uid": "u"}}]});
-    let inner = RealNode::new(runtime, "i", "n", pods, String::new);
-    let port = serve_backend(TestBackend { inner, pod_port: 0, logs }, Caller::ApiServer).await;
+    let port = serve_backend(TestBackend::new(runtime, 0, logs), Caller::ApiServer).await;
 
     for (path, is_served) in [
         ("containers/pod.log", true),

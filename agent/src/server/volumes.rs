@@ -22,17 +22,14 @@ use crate::volume::{persistent, run_blocking};
 /// only when no pod uses the volume.
 pub(super) async fn set_volume_size(
     State(node): State<Arc<dyn Backend>>,
-    master: Option<Extension<VolumeRequestVerifier>>,
+    Extension(master): Extension<VolumeRequestVerifier>,
     Path((name, bytes)): Path<(String, u64)>,
 ) -> Response {
     let reserve = async {
-        let mut volume = StoredVolume::from_name(&name, node.volumes_dir())?;
-        if let Some(master) = master {
-            volume = StoredVolume::from_object(
-                &master.confirm_volume_size(&name, bytes).await?,
-                node.volumes_dir(),
-            )?;
-        }
+        // Reject an invalid name before it becomes a part of a request to the master.
+        StoredVolume::from_name(&name, node.volumes_dir())?;
+        let confirmed = master.confirm_volume_size(&name, bytes).await?;
+        let volume = StoredVolume::from_object(&confirmed, node.volumes_dir())?;
         run_blocking(move || volume.create_or_expand(bytes)).await
     };
     result_to_response(reserve.await)
@@ -42,14 +39,12 @@ pub(super) async fn set_volume_size(
 /// volume does not exist.
 pub(super) async fn remove_volume(
     State(node): State<Arc<dyn Backend>>,
-    master: Option<Extension<VolumeRequestVerifier>>,
+    Extension(master): Extension<VolumeRequestVerifier>,
     Path(name): Path<String>,
 ) -> Response {
     let remove = async {
         let volume = StoredVolume::from_name(&name, node.volumes_dir())?;
-        if let Some(master) = master
-            && let Err(refusal) = master.confirm_deletion(&name).await
-        {
+        if let Err(refusal) = master.confirm_deletion(&name).await {
             // Either the API says that this volume must not be deleted, or the API could not be
             // asked. Return that error if the volume still exists on this node. If the volume is
             // already gone, report success.

@@ -1,7 +1,6 @@
 //! Tests the transfer of images between nodes. An image is sent over TLS, only to nodes and the API
 //! server, and together with the rule for who may use it. Each node has its own fake runtime.
 
-use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,18 +9,18 @@ use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
-use skiff_agent::Joined;
-use skiff_agent::images::access::{Access, PullSecret};
-use skiff_agent::images::peers::{ClusterPeers, Peers};
-use skiff_agent::images::pull_records::PullRecords;
-use skiff_agent::images::{ImageError, Images};
-use skiff_agent::runtime::fake::FakeRuntime;
-use skiff_agent::runtime::{Credentials, Runtime};
-use skiff_agent::server::{self, Settings, backend};
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::joining::Cluster;
+use super::joining::Cluster;
+use super::start_agent_server;
+use crate::Joined;
+use crate::config::Config;
+use crate::images::access::{Access, PullSecret};
+use crate::images::peers::{ClusterPeers, Peers};
+use crate::images::pull_records::PullRecords;
+use crate::images::{ImageError, Images, Policy};
+use crate::runtime::fake::FakeRuntime;
+use crate::runtime::{Credentials, Runtime};
 
 /// Starts an agent's server that offers `images` as the node `name`, and creates a Node with the
 /// server's address.
@@ -32,20 +31,9 @@ async fn start_image_server(
     images: Images,
     cancel: &CancellationToken,
 ) {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let settings = Settings {
-        ca_pem: joined.server_ca_pem.clone(),
-        node_name: name.to_owned(),
-        data_dir: dir.to_owned(),
-        addresses: Vec::new(),
-    };
-    let node =
-        backend::Node::new(Arc::new(FakeRuntime::new()), "i", name, || json!({}), String::new)
-            .with_images(images);
-    let serving =
-        server::run(listener, settings, joined.client.clone(), Arc::new(node), cancel.clone());
-    tokio::spawn(serving);
+    let config = Config::new(name, dir);
+    let runtime = Arc::new(FakeRuntime::new());
+    let (port, _task) = start_agent_server(joined, &config, runtime, images, cancel).await;
     let nodes: Api<Node> = Api::all(joined.client.clone());
     let node = serde_json::from_value(json!({ "metadata": { "name": name } })).unwrap();
     nodes.create(&PostParams::default(), &node).await.unwrap();
@@ -75,7 +63,7 @@ async fn images_are_fetched_from_other_nodes() {
     let mut joined = Vec::new();
     for name in ["has", "lacks", "wants"] {
         let data = dir.path().join(name);
-        joined.push(skiff_agent::join(&url, Some(&token), &data, name, |_| ()).await.unwrap());
+        joined.push(crate::join(&url, Some(&token), &data, name, |_| ()).await.unwrap());
     }
     let has = Arc::new(FakeRuntime::new());
     let lacks = Arc::new(FakeRuntime::new());
@@ -83,7 +71,7 @@ async fn images_are_fetched_from_other_nodes() {
     has.add_remote_image("private:1");
     let has = Images::new(has);
     let lacks = Images::new(lacks);
-    has.pull("private:1", &[secret("theirs")], &|_| ()).await.unwrap();
+    has.pull("private:1", Policy::IfNotPresent, &[secret("theirs")], &|_| ()).await.unwrap();
     start_image_server(&joined[0], "has", &dir.path().join("has"), has, &cancel).await;
     start_image_server(&joined[1], "lacks", &dir.path().join("lacks"), lacks, &cancel).await;
 
@@ -92,9 +80,10 @@ async fn images_are_fetched_from_other_nodes() {
     runtime.add_remote_image("web:1");
     let wants = dir.path().join("wants");
     let peers = ClusterPeers::new(joined[2].client.clone(), "wants", &joined[2].server_ca_pem);
-    let images = Images::new(runtime.clone()).with(Arc::new(peers), PullRecords::open(&wants));
-    let pulled = images.pull("web:1", &[], &|_| ()).await.unwrap();
-    assert_eq!(pulled.node.as_deref(), Some("has"));
+    let images =
+        Images::new(runtime.clone()).with_peers(Arc::new(peers), PullRecords::open(&wants));
+    let pulled = images.pull("web:1", Policy::IfNotPresent, &[], &|_| ()).await.unwrap();
+    assert_eq!(pulled.node_copy.as_ref().unwrap().node, "has");
     assert!(runtime.image("web:1").await.unwrap().is_some());
     assert!(
         PullRecords::open(&wants).all().contains_key("docker.io/library/web:1"),
@@ -104,22 +93,26 @@ async fn images_are_fetched_from_other_nodes() {
     // An image that was pulled with a secret is sent only for a pod that has the same secret. The
     // receiving node keeps this restriction.
     for brought in [vec![], vec![secret("mine")]] {
-        let withheld = images.pull("private:1", &brought, &|_| ()).await.unwrap_err();
+        let withheld =
+            images.pull("private:1", Policy::IfNotPresent, &brought, &|_| ()).await.unwrap_err();
         assert!(withheld.to_string().contains("pull secret"), "{withheld}");
     }
     assert_eq!(runtime.image("private:1").await.unwrap(), None);
     let both = [secret("mine"), secret("theirs")];
-    let pulled = images.pull("private:1", &both, &|_| ()).await.unwrap();
-    assert_eq!(pulled.node.as_deref(), Some("has"));
+    let pulled = images.pull("private:1", Policy::IfNotPresent, &both, &|_| ()).await.unwrap();
+    assert_eq!(pulled.node_copy.as_ref().unwrap().node, "has");
     assert_eq!(images.access(&pulled.image), Access::of(&[secret("theirs")]));
 
-    let nowhere = images.pull("none:1", &[], &|_| ()).await.unwrap_err();
+    let nowhere = images.pull("none:1", Policy::IfNotPresent, &[], &|_| ()).await.unwrap_err();
     assert!(
         matches!(&nowhere, ImageError::Pull { message } if message.contains("none")),
         "{nowhere}"
     );
     let digest = format!("web@sha256:{}", "a".repeat(64));
-    assert!(images.pull(&digest, &[], &|_| ()).await.is_err(), "only a registry knows digests");
+    assert!(
+        images.pull(&digest, Policy::IfNotPresent, &[], &|_| ()).await.is_err(),
+        "only a registry knows digests"
+    );
 
     // Simulate a node of another cluster, which trusts a different CA.
     let other = rcgen::generate_simple_self_signed(["wants".to_owned()]).unwrap();

@@ -11,25 +11,26 @@ use kube::config::Kubeconfig;
 use kube::{Api, Client, Config};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use skiff_agent::JoinError;
-use skiff_agent::runtime::fake::FakeRuntime;
-use skiff_agent::runtime::{ContainerSpec, Output, Runtime, labels};
-use skiff_agent::server::{self, Settings, backend};
 use skiff_apiserver::{ApiServer, join, pki};
 use skiff_store::Store;
 use skiff_test_needs::scaled;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) struct Cluster {
-    pub(crate) server: ApiServer,
+use super::start_agent_server;
+use crate::JoinError;
+use crate::images::Images;
+use crate::runtime::fake::FakeRuntime;
+use crate::runtime::{ContainerSpec, Output, Runtime, labels};
+
+pub(super) struct Cluster {
+    pub(super) server: ApiServer,
     admin: Client,
-    pub(crate) url: String,
-    pub(crate) dir: tempfile::TempDir,
+    pub(super) url: String,
+    pub(super) dir: tempfile::TempDir,
 }
 
 impl Cluster {
-    pub(crate) async fn start() -> Self {
+    pub(super) async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let bind = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let advertise = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 10));
@@ -43,7 +44,7 @@ impl Cluster {
         Self { server, admin, url, dir }
     }
 
-    pub(crate) async fn token(&self) -> String {
+    pub(super) async fn token(&self) -> String {
         use rustls_pki_types::{CertificateDer, pem::PemObject};
         let ca = CertificateDer::from_pem_slice(self.server.pki().ca_pem().as_bytes()).unwrap();
         let pin = pki::pin(&ca);
@@ -61,7 +62,7 @@ async fn a_node_joins_with_a_token_and_keeps_its_identity() {
     let cluster = Cluster::start().await;
     let token = cluster.token().await;
     let data = cluster.dir.path().join("n1");
-    let joined = skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
+    let joined = crate::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
     let nodes: Api<Node> = Api::all(joined.client.clone());
     let node = from_json(json!({ "metadata": { "name": "n1" } }));
     nodes.create(&PostParams::default(), &node).await.unwrap();
@@ -70,17 +71,17 @@ async fn a_node_joins_with_a_token_and_keeps_its_identity() {
 
     // After the join, the node no longer needs the token.
     join::delete_token(&cluster.admin, &token).await.unwrap();
-    let again = skiff_agent::join(&cluster.url, None, &data, "n1", |_| ()).await.unwrap();
+    let again = crate::join(&cluster.url, None, &data, "n1", |_| ()).await.unwrap();
     Api::<Node>::all(again.client).get("n1").await.unwrap();
-    let other = skiff_agent::join(&cluster.url, None, &data, "n2", |_| ()).await;
+    let other = crate::join(&cluster.url, None, &data, "n2", |_| ()).await;
     assert!(matches!(other, Err(JoinError::NoToken(_))), "another node's identity");
 
     let fresh = cluster.dir.path().join("n3");
-    let late = skiff_agent::join(&cluster.url, Some(&token), &fresh, "n3", |_| ()).await;
+    let late = crate::join(&cluster.url, Some(&token), &fresh, "n3", |_| ()).await;
     assert!(matches!(late, Err(JoinError::Request(_))), "a token that has ended");
     let pin = token.split('.').nth(1).unwrap();
     let wrong = token.replace(pin, &"0".repeat(64));
-    let wrong = skiff_agent::join(&cluster.url, Some(&wrong), &fresh, "n3", |_| ()).await;
+    let wrong = crate::join(&cluster.url, Some(&wrong), &fresh, "n3", |_| ()).await;
     assert!(matches!(wrong, Err(JoinError::Server { .. })), "a server with another authority");
     assert!(!fresh.exists(), "nothing is kept of a join that failed");
     cluster.server.shutdown().await;
@@ -91,7 +92,7 @@ async fn logs_and_exec_work_through_the_api_server() {
     let cluster = Cluster::start().await;
     let data = cluster.dir.path().join("n1");
     let token = cluster.token().await;
-    let joined = skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
+    let joined = crate::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
 
     let runtime = Arc::new(FakeRuntime::new());
     runtime.add_image("busybox");
@@ -106,19 +107,10 @@ async fn logs_and_exec_work_through_the_api_server() {
     runtime.write_log(&id, Output::Stdout("hello\n".into()));
     runtime.set_exec_code("false", 3);
 
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let settings = Settings {
-        ca_pem: joined.server_ca_pem.clone(),
-        node_name: "n1".into(),
-        data_dir: data,
-        addresses: Vec::new(),
-    };
-    let node = backend::Node::new(runtime, "i", "n1", || json!({}), || "up 1\n".to_owned());
+    let config = crate::Config { instance: "i".into(), ..crate::Config::new("n1", data) };
+    let images = Images::new(runtime.clone());
     let cancel = CancellationToken::new();
-    let serving =
-        server::run(listener, settings, joined.client.clone(), Arc::new(node), cancel.clone());
-    let serving = tokio::spawn(serving);
+    let (port, serving) = start_agent_server(&joined, &config, runtime, images, &cancel).await;
 
     let nodes: Api<Node> = Api::all(joined.client.clone());
     let node = from_json(json!({ "metadata": { "name": "n1" } }));
@@ -165,10 +157,10 @@ async fn a_node_outlives_a_boot_in_the_past_and_a_long_suspend() {
     let cluster = Cluster::start().await;
     let token = cluster.token().await;
     let data = cluster.dir.path().join("n1");
-    skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
+    crate::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
 
     move_clock_by_days(-30);
-    let joined = skiff_agent::join(&cluster.url, None, &data, "n1", |_| ()).await.unwrap();
+    let joined = crate::join(&cluster.url, None, &data, "n1", |_| ()).await.unwrap();
     let refused = joined.client.apiserver_version().await;
     assert!(matches!(refused, Err(kube::Error::Api(status)) if status.code == 401));
     move_clock_by_days(30);
@@ -201,10 +193,10 @@ async fn an_expired_node_names_the_command_for_a_token() {
     let cluster = Cluster::start().await;
     let token = cluster.token().await;
     let data = cluster.dir.path().join("n1");
-    let joined = skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
+    let joined = crate::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
     move_clock_by_days(300);
     let fresh = cluster.dir.path().join("n2");
-    let late = skiff_agent::join(&cluster.url, Some(&token), &fresh, "n2", |_| ()).await;
+    let late = crate::join(&cluster.url, Some(&token), &fresh, "n2", |_| ()).await;
     move_clock_by_days(100);
     let ended =
         tokio::time::timeout(scaled(Duration::from_secs(60)), joined.renewal.keep_valid()).await;

@@ -218,18 +218,7 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &str) -> PathBuf {
 /// keeps its old content and does not delay the other volumes. So a pod keeps running while the API
 /// server is unavailable or an object is missing. It can also start again after a restart of the
 /// container runtime.
-pub async fn prepare(
-    pod: &Pod,
-    pod_dir: &Path,
-    sources: &Sources,
-    lookup: &dyn Lookup,
-    known: &Volumes,
-) -> Result<Volumes, VolumeError> {
-    prepare_with_drivers(&Drivers::default(), pod, pod_dir, sources, lookup, known).await
-}
-
-/// Prepares the volumes of `pod` like [`prepare`], but uses the given volume drivers.
-pub(crate) async fn prepare_with_drivers(
+pub(crate) async fn prepare(
     drivers: &Drivers,
     pod: &Pod,
     pod_dir: &Path,

@@ -173,8 +173,7 @@ async fn pull_image(
         }
     };
 
-    let result =
-        request.ctx.images.pull_with_policy(name, policy, &secrets.credentials, &on_progress).await;
+    let result = request.ctx.images.pull(name, policy, &secrets.credentials, &on_progress).await;
     let pulled = result.map_err(|error| request.record_failure(&error))?;
     request.ctx.metrics.pull_seconds.observe(started_at.elapsed().as_secs_f64());
     let duration_ms = started_at.elapsed().as_millis();

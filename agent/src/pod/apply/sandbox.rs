@@ -133,7 +133,7 @@ async fn choose_shim<'a>(
     dead_sandbox: Option<&Attempt>,
     spec: &mut ContainerSpec,
 ) -> Result<Option<Reservation<'a>>, RuntimeError> {
-    let Some(groups) = ctx.pods.shim_groups.get() else { return Ok(None) };
+    let Some(groups) = &ctx.shim_groups else { return Ok(None) };
     if spec.handler.is_some() {
         return Ok(None);
     }
@@ -147,7 +147,7 @@ async fn choose_shim<'a>(
 
 /// Kills a sandbox that is about to be removed. This makes the removal cheaper.
 pub(super) async fn kill_sandbox(ctx: &Context, sandbox: &Container) {
-    if let Some(groups) = ctx.pods.shim_groups.get() {
+    if let Some(groups) = &ctx.shim_groups {
         groups.leave(sandbox).await;
     }
     ctx.runtime.kill_now(sandbox).await;
@@ -453,7 +453,7 @@ pub async fn prepare_volumes(
     // Prepare each volume. Some volumes contain data about the pod, or objects from the API.
     let sources = downward_api_sources(ctx, pod, ips);
     let lookup = VolumeSourceLookup { ctx, pod, tokens: tokens.clone() };
-    volume::prepare_with_drivers(&ctx.pods.drivers, pod, &pod_dir, &sources, &lookup, known_volumes)
+    volume::prepare(&ctx.pods.drivers, pod, &pod_dir, &sources, &lookup, known_volumes)
         .await
         .map_err(|error| Failed::new(error.reason(), error))
 }

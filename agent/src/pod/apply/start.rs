@@ -221,7 +221,7 @@ async fn apply_add_on_settings(
     volume::for_add_ons::prepare_shared_mounts_and_log_access(&mut spec.mounts, &pod_dir, logs_dir)
         .await
         .map_err(config_error)?;
-    for add_on in ctx.add_ons() {
+    for add_on in &ctx.add_ons {
         add_on.extend_container_spec(pod, desired, spec).await.map_err(config_error)?;
     }
     Ok(())

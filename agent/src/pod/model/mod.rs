@@ -347,12 +347,6 @@ impl Attempt {
         self.crashes + 1
     }
 
-    /// Returns the time when this exited container may restart with the spec `next`. Returns `None`
-    /// if it need not wait, or if it has not exited.
-    pub fn successor_waits_until(&self, next: &ContainerSpec, now: Timestamp) -> Option<Timestamp> {
-        waits_until(self.finished()?, self.delay_before_successor(next), now)
-    }
-
     /// Returns the back-off between the exit of this container and its restart with the spec
     /// `next`.
     fn delay_before_successor(&self, next: &ContainerSpec) -> SignedDuration {
@@ -732,7 +726,8 @@ mod tests {
             exited.labels.insert(labels::BACK_OFF.into(), rule.into());
             exited.labels.insert(labels::CRASHES.into(), "1".into());
             let observed = Observed::new([exited]);
-            let due = observed.latest("proxy").unwrap().successor_waits_until(&next, finished);
+            let delay = observed.latest("proxy").unwrap().delay_before_successor(&next);
+            let due = waits_until(finished, delay, finished);
             assert_eq!(due, expected, "{rule} {exit_code} {run_seconds}");
         }
     }

@@ -124,13 +124,10 @@ pub enum Outcome {
 }
 
 /// Plans the next steps for `pod`. `gone` means that the pod no longer exists in the API.
-pub fn plan_pod(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Plan {
-    plan_pod_with_restart_grace(pod, gone, observed, None, now)
-}
-
-/// Plans the next steps for `pod`, like [`plan_pod`]. An add-on can set `restart_grace`, which
-/// replaces the pod's grace period when a container is stopped for a restart.
-pub(crate) fn plan_pod_with_restart_grace(
+///
+/// An add-on can set `restart_grace`, which replaces the pod's grace period when a container is
+/// stopped for a restart.
+pub fn plan_pod(
     pod: &Pod,
     gone: bool,
     observed: &Observed,

@@ -145,8 +145,13 @@ fn a_failed_probe_causes_a_back_off_only_if_the_previous_exit_was_recent() {
         watched.exit(restarts, 137, false);
         watched.observed.ips = vec![IpAddr::from([10, 244, 0, 2])];
 
-        let plan =
-            crate::pod::plan::plan_pod(&watched.pod, false, &watched.observed, at(EXIT_SECOND));
+        let plan = crate::pod::plan::plan_pod(
+            &watched.pod,
+            false,
+            &watched.observed,
+            None,
+            at(EXIT_SECOND),
+        );
         let back_off_end = (delay > 0).then(|| at(EXIT_SECOND + delay));
         assert_eq!(plan.deadline, back_off_end, "{restarts} restarts");
         assert_eq!(plan.actions.is_empty(), delay > 0, "{restarts} restarts");

@@ -106,11 +106,10 @@ struct TestNode<R> {
     runtime: Arc<R>,
     network: Arc<FakeNetwork>,
     driver: Arc<drivers::FakeDriver>,
-    cgroups: Arc<cgroup::FakeCgroups>,
+    cgroups: Arc<cgroup::fake::FakeCgroups>,
     /// The maximum number of processes per pod.
     pod_pids: Option<i64>,
-    /// The number of pods that share a shim, if pods share shims at all.
-    pods_per_shim: Option<usize>,
+    pods_per_shim: usize,
     /// Tells the agent which resources the node is short of.
     pressures: watch::Sender<Pressures>,
     /// Tells the agent the labels and taints of the Node.
@@ -151,7 +150,7 @@ impl<R: Runtime> TestNode<R> {
             driver: Arc::default(),
             cgroups: Arc::default(),
             pod_pids: None,
-            pods_per_shim: None,
+            pods_per_shim: 1,
             pressures: watch::Sender::default(),
             facts: watch::Sender::default(),
             runtime_hangs: watch::Sender::default(),
@@ -192,9 +191,6 @@ impl<R: Runtime> TestNode<R> {
         let pause_gates = self.pause_gates.clone();
         let workers = Arc::new(PodWorkers { pause_gates, ..PodWorkers::default() });
         workers.drivers.register(self.driver.clone());
-        if let Some(pods_per_shim) = self.pods_per_shim {
-            workers.shim_groups.get_or_init(|| ShimGroups::new(pods_per_shim));
-        }
         let woken = workers.clone();
         let wake = Arc::new(move |uid: &str| woken.objects_changed(uid));
         let (objects, services) = Objects::new(client.clone(), wake, cancel.clone());
@@ -226,7 +222,8 @@ impl<R: Runtime> TestNode<R> {
         let devices = Arc::new(Devices::open(&self.config(), self.offers.clone()));
         tasks.spawn(devices.plugins.clone().run(|| {}, cancel.clone()));
         let ctx = Arc::new(Context {
-            policies: None,
+            add_ons: Vec::new(),
+            shim_groups: ShimGroups::new(self.pods_per_shim),
             config: self.config(),
             client,
             runtime: runtime.clone(),
@@ -235,7 +232,7 @@ impl<R: Runtime> TestNode<R> {
             images,
             image_users: ImageUsersCache::default(),
             single_pod_claims: ReadWriteOncePodClaims::default(),
-            pods: workers.clone(),
+            pods: workers,
             objects,
             recorder,
             probes,
@@ -259,9 +256,16 @@ impl<R: Runtime> TestNode<R> {
         // Static pods are enabled only if the test has created their directory.
         let manifests = Some(self.static_dir()).filter(|dir| dir.exists());
         let manifests = manifests.map(|dir| ManifestDir::open(&dir, "n1").unwrap());
-        let manager = Manager::new(ctx, workers, runtime_tx, Arc::default(), cancel.clone());
-        let manager = manager.pause_pod_watch_while_runtime_hangs(self.runtime_hangs.subscribe());
-        tasks.spawn(manager.with_static_pods(manifests).run());
+        let runtime_hangs_rx = self.runtime_hangs.subscribe();
+        let manager = Manager::new(
+            ctx,
+            manifests,
+            runtime_tx,
+            runtime_hangs_rx,
+            Arc::default(),
+            cancel.clone(),
+        );
+        tasks.spawn(manager.run());
         self.agent = Some((cancel, tasks));
     }
 

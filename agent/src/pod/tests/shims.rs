@@ -8,7 +8,7 @@ use crate::runtime::shims;
 async fn node_with_pods_per_shim(pods_per_shim: usize) -> TestNode<FakeRuntime> {
     let mut node = node_with_fake_runtime().await;
     node.stop_agent().await;
-    node.pods_per_shim = Some(pods_per_shim);
+    node.pods_per_shim = pods_per_shim;
     node.start_agent();
     node
 }

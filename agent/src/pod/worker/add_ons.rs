@@ -25,8 +25,7 @@ use crate::runtime::{State, labels};
 pub(super) fn create_pod_observers(ctx: &Context, inbox: &Arc<Inbox>) -> Vec<Box<dyn PodObserver>> {
     let inbox = inbox.clone();
     let wake: WakeWorker = Arc::new(move || inbox.wake.notify_one());
-    let add_ons = ctx.pods.add_ons.get().into_iter().flatten();
-    add_ons.filter_map(|add_on| add_on.clone().new_pod_observer(wake.clone())).collect()
+    ctx.add_ons.iter().filter_map(|add_on| add_on.clone().new_pod_observer(wake.clone())).collect()
 }
 
 impl Worker {

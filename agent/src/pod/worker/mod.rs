@@ -62,7 +62,7 @@ use super::apply::Shared;
 use super::context::Context;
 use super::inbox::Inbox;
 use super::model::{Disruption, Observed};
-use super::plan::{Plan, outcome, plan_pod_with_restart_grace};
+use super::plan::{Plan, outcome, plan_pod};
 use super::report::ReportedStatus;
 use super::status::{disruption_of, next_back_off_shown_at};
 use crate::add_on::{PodObserver, PodObserverRequests};
@@ -303,13 +303,7 @@ impl Worker {
         if self.is_runtime_down {
             return Plan::default();
         }
-        plan_pod_with_restart_grace(
-            &self.desired,
-            self.gone,
-            &self.observed,
-            self.add_ons.requests.restart_grace,
-            now,
-        )
+        plan_pod(&self.desired, self.gone, &self.observed, self.add_ons.requests.restart_grace, now)
     }
 
     /// Returns the time for this pass. Also handles a clock that was set back since the last pass.

@@ -1,6 +1,6 @@
 //! A fake container runtime, whose containers are only entries in a map.
 //!
-//! Tests control the fake runtime with methods such as `exit`, `fail_start` and `set_down`. The
+//! Tests control the fake runtime with methods such as `exit` and `set_down`. The
 //! tests in `conformance` check that it behaves like Docker.
 
 mod control;
@@ -30,7 +30,7 @@ use super::{
 const EVENT_CAPACITY: usize = 1024;
 
 /// A container runtime that keeps its containers and images in memory, and starts no processes.
-pub struct FakeRuntime {
+pub(crate) struct FakeRuntime {
     inner: Mutex<FakeRuntimeState>,
     /// The channel for container events. It is replaced whenever the runtime goes down, which
     /// closes all event streams.
@@ -46,7 +46,6 @@ struct FakeRuntimeState {
     images: BTreeMap<String, Image>,
     registry_images: BTreeMap<String, Image>,
     exec_codes: HashMap<String, i64>,
-    failing_starts: BTreeMap<String, String>,
     failing_updates: Option<String>,
     refuses_security_options: bool,
     closed_shim: Option<String>,
@@ -81,7 +80,7 @@ impl Default for FakeRuntime {
 
 impl FakeRuntime {
     /// Creates a fake runtime without containers or images.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 
@@ -265,11 +264,7 @@ impl Runtime for FakeRuntime {
         inner.id_counter += 1;
         let pid = i32::try_from(inner.id_counter).unwrap_or(i32::MAX);
         let failure = inner
-            .containers
-            .get(&id)
-            .and_then(|found| inner.failing_starts.get(&found.image))
-            .cloned()
-            .or_else(|| inner.unknown_driver_error(&id))
+            .unknown_driver_error(&id)
             .or_else(|| inner.security_option_error(&id))
             .or_else(|| inner.shim_error(&id));
         let Some(container) = inner.containers.get_mut(&id) else { return Ok(()) };

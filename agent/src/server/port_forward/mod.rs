@@ -26,7 +26,7 @@ use tokio::{
 
 use super::{
     SharedBackend,
-    backend::Backend,
+    backend::{Backend, Run},
     spdy::connection::{self, Stream, StreamWriter},
     upgrade,
     websocket::{ChannelEncoding, websocket_to_byte_stream},
@@ -69,7 +69,7 @@ pub(super) async fn serve_port_forward(
 ) -> Response {
     // Check now that the pod exists, so that a missing pod is reported once instead of for every
     // forwarded connection.
-    if let Err(error) = node.container(&namespace, &pod, labels::SANDBOX, false).await {
+    if let Err(error) = node.container(&namespace, &pod, labels::SANDBOX, Run::Latest).await {
         return error.into_response();
     }
     let version = request.headers().get(upgrade::STREAM_VERSION_HEADER);

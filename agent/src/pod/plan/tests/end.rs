@@ -11,7 +11,7 @@ fn the_active_deadline_ends_the_pod() {
     for (start, expected, deadline) in cases {
         let mut pod = pod(spec());
         pod.status = Some(from_json(json!({"startTime": at(start).to_string()})));
-        let plan = plan_pod(&pod, false, &running(), at(1000));
+        let plan = plan_pod(&pod, false, &running(), None, at(1000));
         assert_eq!(action_summaries(&plan), expected, "started at {start}");
         assert_eq!(plan.deadline, deadline.map(at));
     }
@@ -47,7 +47,7 @@ fn a_deleted_pod_is_stopped_cleaned_up_and_deleted() {
             Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at(1020)));
         pod.metadata.deletion_grace_period_seconds = Some(grace);
         assert_eq!(
-            action_summaries(&plan_pod(&pod, false, &observed, at(1000))),
+            action_summaries(&plan_pod(&pod, false, &observed, None, at(1000))),
             expected,
             "{name}"
         );
@@ -69,7 +69,7 @@ fn the_grace_period_counts_by_the_nodes_clock() {
         pod.metadata.deletion_timestamp = Some(crate::time::to_api_time(at(deadline)));
         pod.metadata.deletion_grace_period_seconds = Some(30);
         for (name, observed, expected) in &cases {
-            let plan = action_summaries(&plan_pod(&pod, false, observed, at(1000)));
+            let plan = action_summaries(&plan_pod(&pod, false, observed, None, at(1000)));
             assert_eq!(plan, [*expected], "{name}, deadline {deadline}");
         }
     }
@@ -82,7 +82,7 @@ fn a_stop_continues_when_the_clock_is_set_back() {
     pod.metadata.deletion_grace_period_seconds = Some(30);
     observed.busy.insert("a".into(), Work::Stopping(at(5030)));
     observed.shift_stop_deadlines(at(1000).duration_since(at(5000)));
-    assert!(plan_pod(&pod, true, &observed, at(1000)).actions.is_empty());
+    assert!(plan_pod(&pod, true, &observed, None, at(1000)).actions.is_empty());
 }
 
 /// Returns the observed state of a pod that has a single running container.
@@ -120,7 +120,7 @@ fn ready_pods_keep_serving_briefly_after_deletion() {
             Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at(1020)));
         pod.metadata.deletion_grace_period_seconds = Some(grace);
         pod.status = from_json(json!({"conditions": [{"type": "Ready", "status": ready}]}));
-        let plan = plan_pod(&pod, gone, &observed, at(1000));
+        let plan = plan_pod(&pod, gone, &observed, None, at(1000));
         assert_eq!(action_summaries(&plan), expected, "{name}");
         assert_eq!(plan.deadline, deadline, "{name}: deadline");
     }
@@ -139,7 +139,13 @@ fn pods_missing_in_the_api_are_only_cleaned_up() {
     ];
     for (name, observed, expected) in cases {
         assert_eq!(
-            action_summaries(&plan_pod(&pod(one_container_spec()), true, &observed, at(1000))),
+            action_summaries(&plan_pod(
+                &pod(one_container_spec()),
+                true,
+                &observed,
+                None,
+                at(1000)
+            )),
             expected,
             "{name}"
         );
@@ -176,7 +182,7 @@ fn evicted_pods_are_removed_after_their_status_is_reported() {
         pod
     };
     let plan = |pod: &Pod, observed: &Observed| {
-        action_summaries(&plan_pod(pod, false, observed, at(1000)))
+        action_summaries(&plan_pod(pod, false, observed, None, at(1000)))
     };
     assert_eq!(plan(&failed("Evicted"), &ended()), ["clean"]);
     assert_eq!(plan(&failed("Evicted"), &Observed { cleaned: true, ..ended() }), [""; 0]);
@@ -213,7 +219,7 @@ fn on_shutdown_pods_get_the_time_left_for_their_group() {
     let mut deleted = pod(spec(60));
     deleted.metadata.deletion_timestamp = Some(crate::time::to_api_time(at(1500)));
     deleted.metadata.deletion_grace_period_seconds = Some(600);
-    let plan = plan_pod(&deleted, false, &running(until(1020)), at(1000));
+    let plan = plan_pod(&deleted, false, &running(until(1020)), None, at(1000));
     assert_eq!(action_summaries(&plan), ["stop a 20s"], "a deletion does not give it more");
 }
 
@@ -226,7 +232,7 @@ fn sidecars_run_pre_stop_hooks_with_the_others_and_stop_last() {
     let names = ["s", "t", "a", "b", "e"].map(|name| container(name, 0, RUNNING));
     let state = observed_state(std::iter::once(sandbox(0, true)).chain(names).collect());
     assert_eq!(
-        action_summaries(&plan_pod(&pod, false, &state, at(1000))),
+        action_summaries(&plan_pod(&pod, false, &state, None, at(1000))),
         [
             "stop a 30s",
             "stop b 30s",
@@ -242,7 +248,7 @@ fn a_removed_static_pod_has_its_grace_period() {
     let mut pod = pod(one_container_spec());
     pod.metadata.annotations = from_json(json!({"kubernetes.io/config.source": "file"}));
     assert_eq!(
-        action_summaries(&plan_pod(&pod, true, &one_running_container(), at(1000))),
+        action_summaries(&plan_pod(&pod, true, &one_running_container(), None, at(1000))),
         ["stop a 30s"]
     );
 }
@@ -253,5 +259,5 @@ fn the_active_deadline_ends_a_pull() {
     pod.status = from_json(json!({"startTime": at(0).to_string()}));
     let mut pulling = observed_state(vec![sandbox(0, true)]);
     pulling.busy.insert("a".into(), Work::Starting);
-    assert_eq!(action_summaries(&plan_pod(&pod, false, &pulling, at(1000))), ["abandon"]);
+    assert_eq!(action_summaries(&plan_pod(&pod, false, &pulling, None, at(1000))), ["abandon"]);
 }

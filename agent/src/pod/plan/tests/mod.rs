@@ -46,7 +46,7 @@ type PlanCase<'a> = (&'a str, Value, Observed, &'a [&'a str], Option<i64>);
 
 fn assert_plans(cases: Vec<PlanCase<'_>>) {
     for (name, spec, observed, expected, deadline) in cases {
-        let plan = plan_pod(&pod(spec), false, &observed, at(1000));
+        let plan = plan_pod(&pod(spec), false, &observed, None, at(1000));
         assert_eq!(action_summaries(&plan), expected, "{name}");
         assert_eq!(plan.deadline, deadline.map(at), "{name}: deadline");
     }
@@ -515,7 +515,7 @@ fn removed_containers_still_count_as_restarts() {
         "state": waits, "lastState": ended});
     pod.status = from_json(json!({"containerStatuses": [container_status]}));
     let state = observed_state(vec![sandbox(0, true)]);
-    assert_eq!(action_summaries(&plan_pod(&pod, false, &state, at(1000))), ["start a 5 0"]);
+    assert_eq!(action_summaries(&plan_pod(&pod, false, &state, None, at(1000))), ["start a 5 0"]);
 }
 
 #[test]
@@ -533,7 +533,7 @@ fn containers_stopped_for_a_restart_return_even_after_exit_code_0() {
         let kill_request = Some(KillRequest { message: kill_message.into(), grace_seconds: None });
         state.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
         for agent in 0..3 {
-            let plan = plan_pod(&pod, false, &state, at(1000));
+            let plan = plan_pod(&pod, false, &state, None, at(1000));
             assert_eq!(
                 action_summaries(&plan),
                 [expected],
@@ -574,7 +574,7 @@ fn a_kill_announces_a_restart_only_if_one_follows() {
     let kill_request = Some(KillRequest { message: full.into(), grace_seconds: None });
     state.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
     for (policy, expected) in [("OnFailure", full), ("Never", "failed")] {
-        let plan = plan_pod(&pod(spec_with_restart_policy(policy)), false, &state, at(1000));
+        let plan = plan_pod(&pod(spec_with_restart_policy(policy)), false, &state, None, at(1000));
         assert!(matches!(&plan.actions[0], Action::Stop { message, .. } if message == expected));
     }
 }
