@@ -1,5 +1,6 @@
 //! Checks that modules have no circular imports. This applies to the top-level modules of every
 //! crate, and to the modules of a group, which is a directory whose `mod.rs` only declares modules.
+//! Also checks the direction of the imports in the agent's module `pod`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -63,6 +64,30 @@ fn the_members_of_a_group_have_no_circular_imports() {
     assert!(groups > 5, "groups are found");
 }
 
+/// A pod worker observes, plans, applies and reports. Each step may import the earlier steps, but
+/// no later one, so that a student can read them in this order.
+#[test]
+fn the_imports_of_a_pod_run_one_way() {
+    let root = crate::repository().join("agent/src/pod/mod.rs");
+    let graph = build_import_graph(&root, "crate::pod::");
+    assert!(modules_in_cycles(&graph).is_empty(), "{graph:?}");
+    assert!(graph["model"].is_empty(), "the model imports {:?}", graph["model"]);
+
+    let steps = ["model", "plan", "apply", "status"];
+    for (index, step) in steps.iter().enumerate() {
+        assert!(graph["worker"].contains(*step), "the worker's import of {step} is found");
+        let reached = modules_reached_from(&graph, step);
+        for later_step in &steps[index + 1..] {
+            assert!(!reached.contains(later_step), "{step} depends on {later_step}");
+        }
+    }
+
+    // These steps only decide, so they need neither the runtime nor the API client of the context.
+    for step in ["plan", "status"] {
+        assert!(!modules_reached_from(&graph, step).contains("context"), "{step} can act");
+    }
+}
+
 /// The listing of each of these directories serves as a table of contents, so it must fit on one
 /// screen.
 #[test]
@@ -101,10 +126,7 @@ fn each_path_of_a_nested_list_is_found() {
 /// of the paths that lead to its modules, such as `crate::`.
 fn build_import_graph(root: &Path, prefix: &str) -> ImportGraph {
     let code = read_product_code(root);
-    let mut modules = declared_modules(&code);
-    // Skip the module `compat`, because it only re-exports the items of other modules under their
-    // old names.
-    modules.retain(|module| module != "compat");
+    let modules = declared_modules(&code);
     // If the root re-exports a name, an import of that name counts as an import of the module that
     // defines it.
     let mut homes: BTreeMap<&str, &str> = BTreeMap::new();
@@ -177,15 +199,20 @@ fn declared_modules(code: &str) -> Vec<String> {
 
 /// Returns the modules that are part of an import cycle.
 fn modules_in_cycles(graph: &ImportGraph) -> Vec<&str> {
-    let imports_itself = |start: &&String| {
-        let mut reached = BTreeSet::new();
-        let mut open = vec![*start];
-        while let Some(module) = open.pop() {
-            open.extend(graph.get(module).into_iter().flatten().filter(|to| reached.insert(*to)));
+    let modules = graph.keys().map(String::as_str);
+    modules.filter(|module| modules_reached_from(graph, module).contains(module)).collect()
+}
+
+/// Returns the modules that `start` imports, directly or through other modules.
+fn modules_reached_from<'a>(graph: &'a ImportGraph, start: &str) -> BTreeSet<&'a str> {
+    let mut reached = BTreeSet::new();
+    let mut open = Vec::from_iter(graph.get(start).into_iter().flatten());
+    while let Some(module) = open.pop() {
+        if reached.insert(module.as_str()) {
+            open.extend(graph.get(module).into_iter().flatten());
         }
-        reached.contains(start)
-    };
-    graph.keys().filter(imports_itself).map(String::as_str).collect()
+    }
+    reached
 }
 
 /// Students read `agent/src/pod` to learn Kubernetes' rules, so that code must not mention the

@@ -17,9 +17,10 @@ use tracing::debug;
 
 use super::admit::fit::{Place, misfit, rests_on_node};
 use super::admit::preempt::victims;
-use super::admit::{Host, Refusal, check_machine_can_run_pod, was_taken, without_devices};
+use super::admit::{Host, check_machine_can_run_pod, was_taken, without_devices};
 use super::container::Owner;
 use super::image_users::ImageUsersCache;
+use super::model::Refusal;
 use super::objects::Objects;
 use super::read_write_once_pod::ReadWriteOncePodClaims;
 use super::shim_groups::ShimGroups;

@@ -15,7 +15,6 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::context::Context;
 use super::model::Disruption;
 use crate::probe::Health;
 use crate::publish::publish_if_changed;
@@ -109,15 +108,8 @@ impl Inbox {
     }
 
     /// Tells the worker that a restore has removed the pod from the API, because the backup lacks
-    /// the pod. The worker then stops the pod as after an ordinary deletion. Call this before
-    /// [`Self::gone`], because afterwards this call has no effect.
-    pub(super) fn mark_pod_removed_by_restore(&self, ctx: &Context) {
-        let Some(pod) = self.latest_pod() else { return };
-        if self.is_gone() {
-            return;
-        }
-
-        let deleted_pod = Arc::new(super::vanished::mark_as_terminating(ctx, Pod::clone(&pod)));
+    /// the pod. The worker then stops `deleted_pod` as after an ordinary deletion.
+    pub(super) fn removed_by_restore(&self, deleted_pod: Arc<Pod>) {
         self.blocks_other_pods.store(true, Ordering::Relaxed);
 
         // Deliver the terminating version of the pod and the flag `gone` together. If the worker

@@ -26,11 +26,12 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info, info_span, warn};
 
-use super::admit::{Refusal, is_new, was_taken};
+use super::admit::{is_new, was_taken};
 use super::api;
 use super::context::Context;
 use super::disk_limits;
 use super::inbox::Inbox;
+use super::model::Refusal;
 use super::restores;
 use super::static_pods::{ManifestDir, has_same_name, is_static_uid};
 use super::vanished;
@@ -283,7 +284,7 @@ impl Manager {
             if !pod_exists(uid) {
                 self.ctx.devices.ends(uid);
                 if is_restored {
-                    inbox.mark_pod_removed_by_restore(&self.ctx);
+                    vanished::stop_pod_removed_by_restore(&self.ctx, inbox);
                 }
                 inbox.gone();
             }

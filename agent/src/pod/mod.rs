@@ -9,11 +9,13 @@
 //! [`apply`] carries out the steps. The worker never polls. It wakes up when the pod changes, when
 //! the container runtime or a probe reports something, and at the deadline of the plan.
 //!
+//! The imports follow this flow: [`model`] imports no other module here, [`plan`] knows nothing
+//! about [`apply`], and neither of them knows about [`status`] or the [`worker`].
+//!
 //! [`manager`] finds the pods of this node and starts their workers. [`container`] computes the
 //! parameters of each container.
 
 pub mod admit;
-mod fields;
 pub mod model;
 pub mod restart_policy;
 mod restores;
@@ -24,7 +26,6 @@ pub mod status;
 
 pub mod inbox;
 pub mod manager;
-mod report;
 pub mod static_pods;
 mod vanished;
 pub mod worker;

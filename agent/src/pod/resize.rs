@@ -21,31 +21,16 @@ use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, PodSt
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skiff_api::pod::{condition, is_terminal, parse_quantity, raise, requests, spec};
 
-use super::model::Attempt;
+use super::model::{Attempt, PendingResize};
 use super::resources;
-use super::status::RESIZE_PENDING;
 use crate::cgroup::controllers::{self, enforceable_limits};
 use crate::runtime::Limits;
 
+/// The type of the pod condition which reports that a requested resize does not fit on the node.
+pub const RESIZE_PENDING: &str = "PodResizePending";
+
 /// The resources that an in-place resize can change.
 const RESIZABLE_RESOURCES: [&str; 2] = ["cpu", "memory"];
-
-/// The reason why a requested resize cannot be applied now.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pending {
-    /// `Infeasible` if the node is too small for the resize, or `Deferred` if other pods currently
-    /// use the needed resources.
-    pub reason: &'static str,
-    /// The message for the pod's condition `PodResizePending`.
-    pub message: String,
-}
-
-impl Pending {
-    /// Whether the resize can be applied later, when other pods have freed enough resources.
-    pub fn is_deferred(&self) -> bool {
-        self.reason == "Deferred"
-    }
-}
 
 /// The amount of each resource by its name, in thousandths of the resource's unit (such as
 /// millicores).
@@ -106,7 +91,7 @@ pub fn judge(
     pod: &Pod,
     allocatable: &BTreeMap<String, Quantity>,
     used: &Amounts,
-) -> Option<Pending> {
+) -> Option<PendingResize> {
     let desired = requests(pod, None);
 
     // The resize is infeasible if the pod would not fit even on an empty node.
@@ -116,7 +101,7 @@ pub fn judge(
             "Node didn't have enough capacity: {resource}, requested: {requested}, \
              capacity: {capacity}"
         );
-        return Some(Pending { reason: "Infeasible", message });
+        return Some(PendingResize::Infeasible(message));
     }
 
     // The resize is deferred if the pod does not fit beside the other pods.
@@ -126,7 +111,7 @@ pub fn judge(
         "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, \
          capacity: {capacity}"
     );
-    Some(Pending { reason: "Deferred", message })
+    Some(PendingResize::Deferred(message))
 }
 
 /// A resource that the node has too little of for a resize. The amounts are in millicores for CPU,
@@ -268,24 +253,6 @@ pub fn other_limits(spec: &PodSpec, container: &Container, attempt: &Attempt) ->
     (enforceable_limits(observed, &missing_controllers) != desired).then_some(desired)
 }
 
-/// Returns a text with the container's amounts of all resources whose `resizePolicy` is
-/// `RestartContainer`. If this text changes, the container must restart.
-pub fn restart_key(container: &Container) -> String {
-    let policies = container.resize_policy.iter().flatten();
-    let restart_policies = policies.filter(|policy| policy.restart_policy == "RestartContainer");
-    let requests_and_limits: Vec<_> = match &container.resources {
-        Some(resources) => resources.requests.iter().chain(&resources.limits).collect(),
-        None => Vec::new(),
-    };
-    let amounts = restart_policies.flat_map(|policy| {
-        requests_and_limits.iter().map(move |list| {
-            let amount = list.get(&policy.resource_name).and_then(parse_quantity);
-            format!("{}={} ", policy.resource_name, amount.map_or(0, |amount| amount.millis()))
-        })
-    });
-    amounts.collect()
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -384,7 +351,7 @@ mod tests {
         for (name, requests, expected) in cases {
             let pending =
                 judge(&pod_with_resources(json!({"requests": requests})), &allocatable, &used);
-            let actual = pending.as_ref().map(|pending| (pending.reason, pending.message.as_str()));
+            let actual = pending.as_ref().map(|pending| (pending.reason(), pending.message()));
             assert_eq!(actual, expected, "{name}");
         }
     }
@@ -477,19 +444,5 @@ mod tests {
         assert_eq!(changed_limits(json!({"requests": {"cpu": "100m"}})), None);
         let changed = changed_limits(json!({"requests": {"cpu": "200m"}})).unwrap();
         assert_eq!(changed.cpu_shares, Some(204));
-    }
-
-    #[test]
-    fn the_resize_policy_decides_on_restarts() {
-        let key = |cpu: &str, memory: &str| {
-            let spec = json!({"containers": [{"name": "a",
-                "resources": {"limits": {"cpu": cpu, "memory": memory}},
-                "resizePolicy": [{"resourceName": "memory", "restartPolicy": "RestartContainer"},
-                                 {"resourceName": "cpu", "restartPolicy": "NotRequired"}]}]});
-            restart_key(&super::spec(&pod(spec)).containers[0])
-        };
-        assert_eq!(key("1", "1Gi"), key("2", "1024Mi"));
-        assert_ne!(key("1", "1Gi"), key("1", "2Gi"));
-        assert_eq!(restart_key(&Container::default()), "");
     }
 }

@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, MutexGuard, watch};
 
-use super::context::Context;
-use crate::runtime::{Container, RuntimeError, labels, shims};
+use crate::config::Config;
+use crate::runtime::{Container, Runtime, RuntimeError, labels, shims};
 
 /// The longest time for which the removal of a sandbox waits for the starts of other sandboxes.
 const MAX_WAIT_FOR_JOINS: Duration = Duration::from_secs(10);
@@ -77,7 +77,8 @@ impl ShimGroups {
     /// that the new sandbox replaces.
     pub(super) async fn reserve<'a>(
         &'a self,
-        ctx: &Context,
+        runtime: &dyn Runtime,
+        config: &Config,
         pod_uid: &'a str,
         dead_sandbox: Option<&Container>,
     ) -> Result<Reservation<'a>, RuntimeError> {
@@ -86,7 +87,7 @@ impl ShimGroups {
         // A start can end while the containers are listed. So copy `joining` before the listing.
         // Such a sandbox is then counted, even if the list does not have it yet.
         let joining = self.changes.borrow().joining.clone();
-        let mut sandboxes = ctx.runtime.running(&ctx.config.container_labels()).await?;
+        let mut sandboxes = runtime.running(&config.container_labels()).await?;
         sandboxes.retain(|container| container.label(labels::CONTAINER) == labels::SANDBOX);
 
         let mut group = None;

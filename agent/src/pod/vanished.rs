@@ -10,6 +10,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{self as v1, Pod, PodIP, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -18,7 +19,8 @@ use skiff_api::pod::{is_static, spec, uid};
 use skiff_api::volume::claim_name;
 
 use super::context::Context;
-use super::fields::{name, namespace};
+use super::inbox::Inbox;
+use super::model::fields::{name, namespace};
 use super::plan::spec_grace;
 use super::static_pods::has_same_name;
 use crate::runtime::{Container, labels};
@@ -85,6 +87,16 @@ pub(super) fn reconstruct_pod(ctx: &Context, uid: &str, containers: &[Container]
     pod.metadata.name = Some(label_value(labels::POD_NAME));
     pod.spec.get_or_insert_default().termination_grace_period_seconds = stop_timeouts.max();
     pod
+}
+
+/// Makes the worker with this `inbox` stop its pod, which a restore has removed from the API. Call
+/// this before [`Inbox::gone`], because afterwards this call has no effect.
+pub(super) fn stop_pod_removed_by_restore(ctx: &Context, inbox: &Inbox) {
+    let Some(pod) = inbox.latest_pod() else { return };
+    if !inbox.is_gone() {
+        let deleted_pod = mark_as_terminating(ctx, Pod::clone(&pod));
+        inbox.removed_by_restore(Arc::new(deleted_pod));
+    }
 }
 
 /// Gives the pod a deletion timestamp and a grace period, as a normal deletion would. The deadline

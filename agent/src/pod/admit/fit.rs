@@ -19,8 +19,8 @@ use skiff_api::placement::{HostPorts, NodeView, built_in_daemon, untolerated};
 use skiff_api::pod::{is_static, is_terminal, parse_quantity, requests, spec};
 use skiff_api::quantity::Quantity as Amount;
 
-use super::Refusal;
 use crate::node::NodeFacts;
+use crate::pod::model::Refusal;
 
 /// The node on which a pod is to run, together with the other pods on that node.
 #[derive(Debug, Clone, Copy)]

@@ -5,7 +5,7 @@
 //! controller then creates another pod. Only new pods are checked ([`is_new`]), so a running pod is
 //! never rejected.
 //!
-//! [`refusal`] checks the features of the machine. [`fit`] checks the Node object and the free
+//! [`check_machine_can_run_pod`] checks the features of the machine. [`fit`] checks the Node object and the free
 //! resources. [`preempt`] selects the pods to evict for a critical pod.
 //! [`super::context::Context::admit`] runs all checks.
 
@@ -15,34 +15,16 @@ mod sysctls;
 
 pub use sysctls::{sysctl_name, sysctl_pattern};
 
-use std::borrow::Cow;
-
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use skiff_api::pod::confinement::needs_app_armor;
 use skiff_api::pod::{is_critical, spec};
 use skiff_api::reasons;
 
-use super::model::EVICTED;
+use super::model::{EVICTED, Refusal};
 use super::resources::qos_class;
 use crate::devices::{Devices, Refused};
 use crate::node::Pressures;
 use crate::runtime::{Container, labels};
-
-/// The reason why this node rejects a pod.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
-    /// The reason for the pod's status, spelled as in Kubernetes, such as `OutOfcpu`.
-    pub reason: Cow<'static, str>,
-    /// The explanation for the user, which appears in the pod's status.
-    pub message: String,
-}
-
-impl Refusal {
-    /// Creates a refusal with this reason and message.
-    pub fn new(reason: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
-        Self { reason: reason.into(), message: message.into() }
-    }
-}
 
 /// Whether the pod is new on this node: it is still pending, is not terminating, and has no
 /// sandbox. `containers` are the pod's existing containers on this node.
@@ -95,13 +77,8 @@ pub struct Host {
 
 /// Returns the reason why this node must refuse to run `pod`, or `None` if the pod may run. Checks
 /// the machine's state, such as resource pressure, and its features, such as AppArmor.
-pub fn refusal(pod: &Pod, host: &Host) -> Option<Refusal> {
-    check_machine_can_run_pod(pod, host, &[])
-}
-
-/// Runs the same checks as [`refusal`], for a node that also allows the sysctls in
-/// `unsafe_sysctls`.
-pub(crate) fn check_machine_can_run_pod(
+/// `unsafe_sysctls` are the sysctls that the node allows in addition to the safe ones.
+pub fn check_machine_can_run_pod(
     pod: &Pod,
     host: &Host,
     unsafe_sysctls: &[String],
@@ -219,14 +196,17 @@ mod tests {
             if spec.get("containers").is_none() {
                 spec["containers"] = json!([]);
             }
-            let result = refusal(&pod(spec.clone()), &Host::default());
+            let result = check_machine_can_run_pod(&pod(spec.clone()), &Host::default(), &[]);
             let actual =
                 result.as_ref().map(|refusal| (refusal.reason.as_ref(), refusal.message.as_str()));
             assert_eq!(actual, expected, "{spec}");
         }
         let armored =
             pod(json!({"containers": [{"name": "a"}], "securityContext": armor("RuntimeDefault")}));
-        assert_eq!(refusal(&armored, &Host { app_armor: true, ..Host::default() }), None);
+        assert_eq!(
+            check_machine_can_run_pod(&armored, &Host { app_armor: true, ..Host::default() }, &[]),
+            None
+        );
     }
 
     #[test]
@@ -235,7 +215,11 @@ mod tests {
             let mut pod = pod(json!({"containers": [{"name": "a"}]}));
             let key = "container.apparmor.security.beta.kubernetes.io/a";
             pod.metadata.annotations = Some([(key.to_owned(), profile.to_owned())].into());
-            assert_eq!(refusal(&pod, &Host::default()).is_some(), is_refused, "{profile}");
+            assert_eq!(
+                check_machine_can_run_pod(&pod, &Host::default(), &[]).is_some(),
+                is_refused,
+                "{profile}"
+            );
         }
     }
 
@@ -244,7 +228,8 @@ mod tests {
         for (os, refused) in [("linux", false), ("windows", true)] {
             let mut pod = pod(json!({"containers": []}));
             pod.metadata.labels = Some([(OS_LABEL.to_owned(), os.to_owned())].into());
-            let reason = refusal(&pod, &Host::default()).map(|refusal| refusal.reason);
+            let reason = check_machine_can_run_pod(&pod, &Host::default(), &[])
+                .map(|refusal| refusal.reason);
             let expected = refused.then_some("PodOSSelectorNodeLabelDoesNotMatch".into());
             assert_eq!(reason, expected, "{os}");
         }
@@ -302,7 +287,8 @@ mod tests {
             ("critical", critical(), both, None),
         ];
         for (name, spec, pressures, expected) in cases {
-            let result = refusal(&pod(spec), &Host { pressures, ..Host::default() });
+            let result =
+                check_machine_can_run_pod(&pod(spec), &Host { pressures, ..Host::default() }, &[]);
             assert_eq!(result.as_ref().map(|refusal| refusal.message.as_str()), expected, "{name}");
             assert!(result.is_none_or(|refusal| refusal.reason == "Evicted"));
         }

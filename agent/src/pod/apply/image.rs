@@ -39,7 +39,7 @@ pub(super) async fn find_container_image(
 /// Returns the image that the pod's spec calls `requested`. Pulls the image if necessary and
 /// allowed by `policy`. `container` is the name of the container that needs the image, or `None`
 /// for an image volume.
-pub(in crate::pod) async fn find_image(
+pub(super) async fn find_image(
     ctx: &Context,
     pod: &Pod,
     container: Option<&str>,

@@ -10,6 +10,7 @@
 //!
 //! The main files follow the life of a pod:
 //! - `sandbox.rs` prepares the pod's volumes, sandbox and network.
+//! - `volume_sources.rs` reads the objects and tokens that the volumes need.
 //! - `image.rs` finds or pulls the image of a container.
 //! - `start.rs` creates and starts a container.
 //! - `stop.rs` stops a container, and removes a pod from the node.
@@ -24,6 +25,7 @@ mod sandbox;
 mod start;
 mod stop;
 mod stop_record;
+mod volume_sources;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -36,18 +38,17 @@ use skiff_util::panics::{Work, subtask};
 use skiff_api::pod::uid;
 use tokio_util::task::TaskTracker;
 
-use super::api::Tokens;
 use super::context::Context;
 use super::model::Attempt;
 use crate::runtime::{Container, ContainerSpec, Runtime, RuntimeError, labels};
 use crate::volume::Volumes;
 
 pub use cgroup::{lift_cpu_limit, resize};
-pub(super) use image::find_image;
 pub use sandbox::{prepare_volumes, release_sandbox, set_up};
 pub use start::start;
 pub use stop::{Stop, Turn, clean_up, discard, run_hook, stop, termination_message};
 pub(super) use stop_record::read_stop_record;
+pub use volume_sources::Tokens;
 
 /// Describes why a step of a pod's plan has failed.
 #[derive(Debug, Clone)]

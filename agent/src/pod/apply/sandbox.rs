@@ -19,13 +19,13 @@ use skiff_api::reasons;
 use skiff_client::Api;
 use skiff_network_pods::HostPort;
 
-use super::super::api::{Tokens, VolumeSourceLookup};
 use super::super::container;
 use super::super::context::Context;
 use super::super::files;
 use super::super::model::Attempt;
 use super::super::shim_groups::Reservation;
 use super::super::vanished;
+use super::volume_sources::{Tokens, VolumeSourceLookup};
 use super::{
     Failed, Ready, Shared, cgroup, create_container, declared_volumes,
     free_start_slot_if_call_hangs,
@@ -138,7 +138,8 @@ async fn choose_shim<'a>(
         return Ok(None);
     }
     let dead_sandbox = dead_sandbox.map(|attempt| &attempt.container);
-    let reservation = groups.reserve(ctx, uid(pod), dead_sandbox).await?;
+    let reservation =
+        groups.reserve(ctx.runtime.as_ref(), &ctx.config, uid(pod), dead_sandbox).await?;
     if let Some(group) = &reservation.group {
         shims::join(spec, group);
     }

@@ -19,7 +19,7 @@ use super::plan::spec_grace;
 use super::resources;
 use crate::devices::{Granted, VISIBLE};
 use crate::env::{expand, variable_value};
-use crate::pod::fields;
+use crate::pod::model::fields;
 use crate::runtime::{ContainerSpec, Image, Limits, Mount, labels, sandbox_image};
 use crate::volume::normalize_mount_path;
 

@@ -3,7 +3,7 @@
 //! To decide what to do next, a worker must know which containers exist, what has failed recently,
 //! and which jobs are still running. [`Observed`] collects these facts as plain data.
 //! [`super::plan`] and [`super::status`] read that data, so they never have to call the container
-//! runtime.
+//! runtime. This module imports no other part of [`super`].
 //!
 //! A restart does not reuse the old container. It creates a new container in the runtime, which is
 //! called an [`Attempt`]. This module also computes the back-off between two attempts.
@@ -13,6 +13,9 @@
 //! lost in a restart. The only effect is that a failed step is retried at another time.
 
 mod disruption;
+pub(super) mod fields;
+mod refusal;
+mod resize;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,13 +27,12 @@ use k8s_openapi::api::core::v1::{
 use skiff_api::reasons;
 use skiff_util::clock::later;
 
-use super::admit::Refusal;
-use super::resize::{Pending, restart_key};
-use crate::pod::fields;
 use crate::probe::{Health, KillRequest};
 use crate::runtime::{Container, State, User, labels};
 
 pub use disruption::{Disruption, EVICTED, PREEMPTED, TERMINATED};
+pub use refusal::Refusal;
+pub use resize::{PendingResize, restart_key};
 
 /// The `status.reason` of a pod that has run for longer than its `activeDeadlineSeconds`.
 pub const DEADLINE_EXCEEDED: &str = reasons::DEADLINE_EXCEEDED;
@@ -62,7 +64,7 @@ pub struct Observed {
     /// The reason why the node is stopping the pod, if any. An example is an eviction.
     pub disruption: Option<Disruption>,
     /// The reason why a requested resize of the pod cannot happen now, if any.
-    pub resize_pending: Option<Pending>,
+    pub resize_pending: Option<PendingResize>,
     /// The last failure to change the resource limits of each container, by container name.
     pub resize_failures: BTreeMap<String, Failure>,
     /// The operation in progress for each container, by container name. Examples are a start and a

@@ -8,7 +8,7 @@ use skiff_api::pod::all_containers;
 use skiff_api::reasons;
 
 use super::super::model::{Attempt, unknown_termination_state};
-use crate::pod::fields;
+use crate::pod::model::fields;
 use crate::runtime::{State, User, labels, lost};
 use crate::time::to_api_time;
 use crate::volume::is_recursive_read_only;

@@ -28,10 +28,10 @@ use skiff_api::{messages, reasons};
 
 use super::model::{
     Attempt, DEADLINE_EXCEEDED, Disruption, Failure, Observed, PULL_ERROR_SHOWN, Work, known_end,
-    known_restarts, waits_until,
+    known_restarts, restart_key, waits_until,
 };
 use super::plan::{Outcome, is_pull, outcome};
-use super::resize::{find_container_status, other_limits, restart_key};
+use super::resize::{RESIZE_PENDING, find_container_status, other_limits};
 use super::resources::qos_class;
 use super::restart_policy::ended_for_good;
 use crate::runtime::State;
@@ -47,8 +47,6 @@ pub(super) use restart::{crash_back_off, next_back_off_shown_at};
 pub(super) const CRASH_BACK_OFF: &str = reasons::CRASH_LOOP_BACK_OFF;
 /// The waiting reason of a container that is in a back-off before its next image pull.
 pub(super) const PULL_BACK_OFF: &str = reasons::IMAGE_PULL_BACK_OFF;
-/// The type of the pod condition which reports that a requested resize does not fit on the node.
-pub const RESIZE_PENDING: &str = "PodResizePending";
 /// The type of the pod condition which reports that a resize is being applied.
 pub const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 
@@ -56,6 +54,20 @@ pub const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
 /// The reason of the condition `DisruptionTarget` if the node itself terminates the pod.
 const TERMINATION_BY_KUBELET: &str = "TerminationByKubelet";
+
+/// Whether the agent, and not another client, maintains pod conditions of this type.
+pub(super) fn is_agent_condition(condition: &PodCondition) -> bool {
+    matches!(
+        condition.type_.as_str(),
+        "PodReadyToStartContainers"
+            | "Initialized"
+            | "Ready"
+            | "ContainersReady"
+            | "PodScheduled"
+            | RESIZE_PENDING
+            | RESIZE_IN_PROGRESS
+    ) || crate::add_on::CONDITIONS.contains(&condition.type_.as_str())
+}
 
 /// Reads from the pod's status why this node is terminating the pod, such as an eviction or a
 /// shutdown. Returns `None` if the node is not terminating the pod. After a restart, the agent uses
@@ -286,7 +298,8 @@ impl StatusBuilder<'_> {
         // Add the conditions about a resize or a disruption. They appear in the status only while
         // they are true.
         if let Some(pending) = &self.observed.resize_pending {
-            let state = ConditionState::with_reason(true, pending.reason, pending.message.clone());
+            let state =
+                ConditionState::with_reason(true, pending.reason(), pending.message().to_owned());
             states.push((RESIZE_PENDING, state));
         }
         if let Some(disruption) = &self.observed.disruption

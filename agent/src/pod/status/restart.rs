@@ -22,7 +22,7 @@ use skiff_api::reasons;
 
 use super::container::waiting_state;
 use super::{CRASH_BACK_OFF, StatusBuilder};
-use crate::pod::fields;
+use crate::pod::model::fields;
 use crate::pod::model::{Attempt, Observed, waits_until};
 use crate::pod::plan::outcome;
 use crate::pod::restart_policy::{restarts, should_restart_after_exit};

@@ -65,7 +65,7 @@ impl MirrorTracker {
 impl Worker {
     /// Returns the object in the API that shows the pod's status. That is the pod itself, or the
     /// mirror pod of a static pod. Returns `None` if a static pod has no known mirror pod.
-    pub(in crate::pod) fn api_pod(&self) -> Option<Arc<Pod>> {
+    pub(super) fn api_pod(&self) -> Option<Arc<Pod>> {
         match &self.mirror.state {
             MirrorPodState::NotNeeded => Some(self.pod.clone()),
             MirrorPodState::Present(api_pod) => Some(api_pod.clone()),

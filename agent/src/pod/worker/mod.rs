@@ -7,7 +7,7 @@
 //! 1. Observe: complete the worker's knowledge of the pod and its containers.
 //! 2. Plan: decide on the next steps (see [`super::plan`]).
 //! 3. Apply: start the steps (`act.rs`).
-//! 4. Report: write the pod's status to the API.
+//! 4. Report: write the pod's status to the API (`report.rs`).
 //!
 //! Then the worker sleeps until something happens. It wakes up for a deadline, for a finished job
 //! (`results.rs`), or for a message in its [`super::inbox::Inbox`] (`observe.rs`). Messages report
@@ -41,6 +41,7 @@ mod observe;
 mod paced;
 mod probes;
 mod recover;
+mod report;
 mod resize;
 mod results;
 mod retry;
@@ -49,7 +50,7 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::ControlFlow;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
@@ -57,13 +58,11 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::admit::Refusal;
 use super::apply::Shared;
 use super::context::Context;
 use super::inbox::Inbox;
-use super::model::{Disruption, Observed};
+use super::model::{Disruption, Observed, Refusal};
 use super::plan::{Plan, outcome, plan_pod};
-use super::report::ReportedStatus;
 use super::status::{disruption_of, next_back_off_shown_at};
 use crate::add_on::{PodObserver, PodObserverRequests};
 use crate::events::Severity;
@@ -71,7 +70,8 @@ use crate::publish::publish_if_changed;
 use crate::runtime::Container;
 
 use mirror::MirrorTracker;
-pub(super) use results::JobResult;
+use report::ReportedStatus;
+use results::JobResult;
 use retry::Retry;
 use skiff_api::pod::{spec, uid};
 use skiff_util::clock::WallTimer;
@@ -80,20 +80,20 @@ use volumes::VolumeState;
 /// The worker that manages one pod on this node.
 pub struct Worker {
     /// The services that all workers share, such as the API client and the container runtime.
-    pub(super) ctx: Arc<Context>,
+    ctx: Arc<Context>,
     /// The messages that other parts of the agent send to this worker.
     inbox: Arc<Inbox>,
 
     /// The newest version of the pod that the worker has received.
-    pub(super) pod: Arc<Pod>,
+    pod: Arc<Pod>,
     /// The pod as it should run now. It is the same as `pod`, except that it keeps the old
     /// resources while a resize has to wait.
     desired: Arc<Pod>,
     /// Whether the pod no longer exists in the API or, for a static pod, in its manifest file.
-    pub(super) gone: bool,
+    gone: bool,
 
     /// The pod's containers on this node, with their probe results and recent failures.
-    pub(super) observed: Observed,
+    observed: Observed,
     /// Whether the container runtime is down. The worker then plans nothing until it gets a new
     /// list of the containers.
     is_runtime_down: bool,
@@ -105,13 +105,13 @@ pub struct Worker {
     /// The ids of the containers whose probes are running.
     probed_containers: BTreeSet<String>,
     /// The add-ons that follow this pod, and their requests.
-    pub(super) add_ons: AddOnState,
+    add_ons: AddOnState,
 
     // These fields track the worker's own progress.
     /// The state of the writes of the pod's status.
-    pub(super) reporting: StatusReporting,
+    reporting: StatusReporting,
     /// The state of the pod's removal from this node and from the API.
-    pub(super) removal: Removal,
+    removal: Removal,
 
     /// The background tasks that perform slow operations on the pod, such as starting or stopping a
     /// container.
@@ -122,38 +122,38 @@ pub struct Worker {
 }
 
 /// The state through which add-ons influence the plan for one pod (see `add_ons.rs`).
-pub(super) struct AddOnState {
+struct AddOnState {
     /// One observer for each optional feature, such as the service mesh, that needs to know this
     /// pod's state. The worker calls the observers each time before it decides on its next actions.
-    pub(super) observers: Vec<Box<dyn PodObserver>>,
+    observers: Vec<Box<dyn PodObserver>>,
     /// The latest requests of the pod's observers to the worker, combined into one value. An
     /// example is not to start containers until the pod has joined the mesh.
     requests: PodObserverRequests,
 }
 
-/// The state that `pod/report.rs` uses to decide whether and when to write the pod's status.
+/// The state that `report.rs` uses to decide whether and when to write the pod's status.
 #[derive(Default)]
-pub(super) struct StatusReporting {
+struct StatusReporting {
     /// The last status of the pod that the API server has accepted.
-    pub(super) last_accepted: Option<ReportedStatus>,
+    last_accepted: Option<ReportedStatus>,
     /// Whether a request that writes the pod's status to the API is in progress.
-    pub(super) is_writing: bool,
+    is_writing: bool,
     /// The back-off after a failed write of the pod's status.
-    pub(super) retry: Retry,
+    retry: Retry,
     /// A new status is delayed until this time, so that one write can include more changes.
-    pub(super) deferred_until: Option<Timestamp>,
+    deferred_until: Option<Timestamp>,
     /// The time at which the worker was created. It becomes `None` when the duration of the pod's
     /// start has been recorded in a metric.
-    pub(super) arrived_at: Option<std::time::Instant>,
+    arrived_at: Option<std::time::Instant>,
 }
 
 /// The progress of the steps that remove a pod from this node and from the API.
 #[derive(Default)]
-pub(super) struct Removal {
+struct Removal {
     /// The back-off after a failure to release the sandbox, to clean up, or to delete the object.
     retry: Retry,
     /// Whether this worker has deleted the Pod object from the API.
-    pub(super) has_deleted_object: bool,
+    has_deleted_object: bool,
 }
 
 /// The background tasks (jobs) that perform slow operations on one pod, such as starting a
@@ -323,7 +323,7 @@ impl Worker {
 
         // The clock was set back. So the pod's service account tokens may seem to be issued in the
         // future, and not valid yet. Renew the tokens at once.
-        let mut tokens = self.jobs.shared.tokens.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tokens = self.jobs.shared.tokens.lock();
         for token in tokens.values_mut() {
             token.renew_at = Timestamp::MIN;
         }

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
 use super::{JobResult, Worker};
-use crate::pod::fields;
+use crate::pod::model::fields;
 use crate::runtime::State;
 use crate::slow_motion::{self, PodActionOutcome};
 

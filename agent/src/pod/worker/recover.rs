@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::{JobResult, Worker};
-use crate::pod::fields;
+use crate::pod::model::fields;
 use crate::runtime::labels;
 
 impl Worker {
@@ -37,7 +37,7 @@ impl Worker {
 
     /// Starts `job` in a separate task, and returns a handle that can abort the job. If the job
     /// panics, the worker receives the panic instead of a result.
-    pub(in crate::pod) fn spawn_job(
+    pub(super) fn spawn_job(
         &mut self,
         job: impl Future<Output = JobResult> + Send + 'static,
     ) -> AbortHandle {

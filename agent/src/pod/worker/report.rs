@@ -9,12 +9,12 @@ use skiff_api::conditions;
 use skiff_api::pod::{container_named, is_terminal_phase, spec};
 use skiff_api::shape::equal;
 
-use super::model::{DEADLINE_EXCEEDED, Work, waits_until};
-use super::restart_policy::status_shows_pending_restart;
-use super::worker::{JobResult, Worker};
-use super::{api, resize, status};
+use super::{JobResult, Worker};
 use crate::events::Severity;
-use crate::pod::fields;
+use crate::pod::model::{DEADLINE_EXCEEDED, Work, fields, waits_until};
+use crate::pod::restart_policy::status_shows_pending_restart;
+use crate::pod::status::is_agent_condition;
+use crate::pod::{api, resize, status};
 use crate::revision::{Revision, revision_of};
 use crate::runtime::labels;
 
@@ -214,20 +214,6 @@ impl Worker {
     }
 }
 
-/// Whether the agent, and not another client, maintains pod conditions of this type.
-pub(super) fn is_agent_condition(condition: &PodCondition) -> bool {
-    matches!(
-        condition.type_.as_str(),
-        "PodReadyToStartContainers"
-            | "Initialized"
-            | "Ready"
-            | "ContainersReady"
-            | "PodScheduled"
-            | status::RESIZE_PENDING
-            | status::RESIZE_IN_PROGRESS
-    ) || crate::add_on::CONDITIONS.contains(&condition.type_.as_str())
-}
-
 /// The reason and message of the condition `PodResizePending` or `PodResizeInProgress`. The second
 /// condition has a reason only if the resize has failed.
 #[derive(PartialEq)]
@@ -249,8 +235,8 @@ fn resize_event(
     };
 
     // Report a resize that has just become pending, or that is now pending for another reason.
-    let old_pending = details_of(old_status, status::RESIZE_PENDING);
-    let new_pending = details_of(Some(computed), status::RESIZE_PENDING);
+    let old_pending = details_of(old_status, resize::RESIZE_PENDING);
+    let new_pending = details_of(Some(computed), resize::RESIZE_PENDING);
     let is_pending = new_pending.is_some();
     if new_pending != old_pending
         && let Some(pending) = new_pending
@@ -357,9 +343,8 @@ fn containers_in_pull_back_off(status: &PodStatus) -> BTreeSet<&str> {
 mod tests {
     use serde_json::json;
 
-    use super::super::testing::pod;
     use super::*;
-    use crate::pod::testing::from_json;
+    use crate::pod::testing::{from_json, pod};
 
     #[test]
     fn deletions_are_acknowledged_with_the_next_status_or_after_a_delay() {

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::PodStatus;
 
 use super::Worker;
-use crate::pod::resize::{self, Pending};
+use crate::pod::model::PendingResize;
+use crate::pod::resize;
 
 impl Worker {
     /// Sets `self.desired` to the pod with the resources that the pod should have now. These are
@@ -36,7 +37,7 @@ impl Worker {
         self.desired = desired;
 
         // A deferred resize is checked again when another pod frees some resources.
-        let is_deferred = pending.as_ref().is_some_and(Pending::is_deferred);
+        let is_deferred = pending.as_ref().is_some_and(PendingResize::is_deferred);
         self.inbox.set_resize_deferred(is_deferred);
         self.observed.resize_pending = pending;
     }
@@ -51,7 +52,7 @@ impl Worker {
 
     /// Allows the requested resize and returns `None` if the new resources fit on the node.
     /// Otherwise returns the reason why the resize cannot happen now.
-    fn allow_resize_if_it_fits(&self) -> Option<Pending> {
+    fn allow_resize_if_it_fits(&self) -> Option<PendingResize> {
         // Hold the lock until the resize has been allowed or refused, so that two pods cannot both
         // take the same free resources.
         let _resize_guard = self.ctx.pods.resize_lock.lock();

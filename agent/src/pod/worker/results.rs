@@ -16,8 +16,8 @@ use tracing::{debug, warn};
 
 use super::super::apply::{self, Failed, Ready};
 use super::super::model::{FAILED_HOOK, Failure};
-use super::super::report::ReportedStatus;
 use super::Worker;
+use super::report::ReportedStatus;
 use crate::error::AgentStepError;
 use crate::events::Severity;
 use crate::revision::Revision;
@@ -26,7 +26,7 @@ use crate::volume::Volumes;
 
 /// The result of a pod worker's background task (a job). In the variants, `name` is the name of a
 /// container in the pod's spec. `id` is the id of that container in the container runtime.
-pub(in crate::pod) enum JobResult {
+pub(super) enum JobResult {
     /// The result of setting up the pod's volumes, sandbox and network.
     SetUp(Result<Ready, Failed>),
     /// The result of refreshing the pod's volumes.

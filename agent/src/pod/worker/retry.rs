@@ -11,7 +11,7 @@ use crate::pod::model::{back_off, waits_until};
 /// Tracks how long a pod worker must wait before it retries a failed operation, such as a status
 /// write.
 #[derive(Default)]
-pub(in crate::pod) struct Retry {
+pub(super) struct Retry {
     /// The time at which the retried operation last failed. It is `None` if the operation has never
     /// failed, or if `reset` has cleared the failures.
     failed_at: Option<Timestamp>,
@@ -32,7 +32,7 @@ impl Retry {
     }
 
     /// Returns the time at which the back-off ends, or `None` if a retry is allowed now.
-    pub(in crate::pod) fn waits_until(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(super) fn waits_until(&self, now: Timestamp) -> Option<Timestamp> {
         let failed_at = self.failed_at?;
         // Wait only a tenth of a crashed container's back-off. Operations such as status writes
         // usually fail only until some component has restarted.
@@ -41,7 +41,7 @@ impl Retry {
     }
 
     /// Whether the back-off after the last failure is still running at the time `now`.
-    pub(in crate::pod) fn is_waiting(&self, now: Timestamp) -> bool {
+    pub(super) fn is_waiting(&self, now: Timestamp) -> bool {
         self.waits_until(now).is_some()
     }
 }
