@@ -80,7 +80,8 @@ mod tests;
 pub use agent::{PodCidrChanged, run};
 pub use config::Config;
 pub use join::{
-    JoinError, JoinToken, Joined, Renewal, RequestError, TokenError, has_joined, join, token_client,
+    JoinError, JoinToken, Joined, Renewal, RequestError, ServerError, TokenError, has_joined, join,
+    token_client,
 };
 pub use namespace_lock::{NamespaceLock, NamespaceLockError};
 pub use teardown::{NetworkUser, Removed, TeardownScope, need_own_docker, network_user, teardown};

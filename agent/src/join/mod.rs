@@ -26,6 +26,7 @@ use skiff_client::Credentials;
 
 use identity::CurrentIdentity;
 pub(crate) use identity::Identity;
+pub use pinned::ServerError;
 pub use renewal::Renewal;
 use request::CertificatePurpose;
 pub use request::RequestError;
@@ -76,7 +77,7 @@ pub enum JoinError {
         /// The server's URL.
         server: String,
         /// The reason why the server cannot be reached or trusted.
-        why: String,
+        why: ServerError,
     },
     /// The request for the node's client certificate failed.
     #[error(transparent)]
@@ -277,7 +278,9 @@ async fn verify_server_and_connect(
     server: &http::Uri,
     token: &JoinToken,
 ) -> Result<(Client, String), JoinError> {
-    let ca_pem = pinned::fetch_ca(server, token).await?;
+    let ca_pem = pinned::fetch_ca(server, token)
+        .await
+        .map_err(|why| JoinError::Server { server: server.to_string(), why })?;
     let token = Credentials::Token(token.bearer_token());
     let client = new_api_client(server.clone(), &ca_pem, token)?;
     Ok((client, ca_pem))

@@ -5,77 +5,86 @@
 //! CA that matches the pin, and then checks the signature, names and dates as usual. A server with
 //! another CA fails the handshake, so it never receives the token's secret.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use rustls::CertificateError;
+use rustls_pki_types::InvalidDnsNameError;
 use skiff_http::{HandshakeFailure, Trust};
 use tokio::net::TcpStream;
 
-use super::JoinError;
 use super::{JoinToken, identity};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-const WRONG_NAME: &str = "its certificate is not for";
-
-// `is_wrong_name` recognizes its error by the start of the message. A new variant or field for that
-// error would break the users of `JoinError`, which is public API.
-impl JoinError {
-    /// Returns whether the join failed because of the server's name. The node connected to a name
-    /// or address that is missing from the server's certificate.
-    pub fn is_wrong_name(&self) -> bool {
-        matches!(self, Self::Server { why, .. } if why.starts_with(WRONG_NAME))
-    }
+/// The reason why a joining node cannot reach or trust the API server.
+#[derive(Debug, thiserror::Error)]
+pub enum ServerError {
+    /// The host in the server's URL is neither a DNS name nor an IP address.
+    #[error(transparent)]
+    InvalidHost(#[from] InvalidDnsNameError),
+    /// The connection or the TLS handshake has failed for a reason that has no variant here.
+    #[error("{0}")]
+    Connection(io::Error),
+    /// The connection and the TLS handshake took too long.
+    #[error("no answer before the timeout")]
+    Timeout,
+    /// The server's certificate was not signed by the CA that the token refers to.
+    #[error(
+        "it is not of the cluster that the token is for, so the token was not sent; \
+         `skiff token create` on that master prints the right token"
+    )]
+    OtherCluster,
+    /// The server's certificate chain lacks the CA that the token refers to.
+    #[error("the server did not present the CA certificate that the token refers to")]
+    MissingCa,
+    /// The node connected to this name or address, which is missing from the server's certificate.
+    #[error(
+        "its certificate is not for {0}; start that master with `--tls-san {0}`, or connect to \
+         the address of one of its network interfaces"
+    )]
+    WrongName(String),
+    /// The server's certificate is not valid at this time of the node's clock.
+    #[error(
+        "its certificate is not valid at {}, the time of this machine; set the clocks of both \
+         machines (`timedatectl set-ntp true`)",
+        .0.strftime("%F %T UTC")
+    )]
+    OutOfDate(Timestamp),
 }
 
 /// Connects to `server`, and returns its CA certificate as PEM. This is the certificate in the
 /// server's chain that matches the hash in `token`.
-pub(super) async fn fetch_ca(server: &http::Uri, token: &JoinToken) -> Result<String, JoinError> {
-    let untrusted = |why: &str| JoinError::Server { server: server.to_string(), why: why.into() };
+pub(super) async fn fetch_ca(server: &http::Uri, token: &JoinToken) -> Result<String, ServerError> {
     let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
-    let name = skiff_http::server_name(host).map_err(|error| untrusted(&error.to_string()))?;
+    let name = skiff_http::server_name(host)?;
     let tls = Arc::new(skiff_http::client_config(trust_pinned_ca(token.clone()), None, &[]));
     let dial = async {
         let stream = TcpStream::connect((host, server.port_u16().unwrap_or(443))).await?;
         skiff_http::connect_tls(tls, name, stream).await
     };
-    let dialled = tokio::time::timeout(TIMEOUT, dial)
-        .await
-        .map_err(|_| untrusted("no answer before the timeout"))?;
-    let stream = dialled.map_err(|error| untrusted(&explain_handshake_error(&error, host)))?;
+    let dialled = tokio::time::timeout(TIMEOUT, dial).await.map_err(|_| ServerError::Timeout)?;
+    let stream = dialled.map_err(|error| explain_handshake_error(error, host))?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let authority = chain.iter().find(|certificate| token.matches_ca_hash(certificate));
-    Ok(identity::der_to_pem(authority.ok_or_else(|| {
-        untrusted("the server did not present the CA certificate that the token refers to")
-    })?))
+    Ok(identity::der_to_pem(authority.ok_or(ServerError::MissingCa)?))
 }
 
 fn trust_pinned_ca(token: JoinToken) -> Trust {
     Trust::Pinned(Box::new(move |certificate| token.matches_ca_hash(certificate)))
 }
 
-/// Describes why a TLS handshake failed, and what the user can do about it.
-fn explain_handshake_error(error: &std::io::Error, host: &str) -> String {
-    match HandshakeFailure::of(error) {
-        HandshakeFailure::Certificate(CertificateError::UnknownIssuer) => {
-            "it is not of the cluster that the token is for, so the token was not sent; \
-             `skiff token create` on that master prints the right token"
-                .to_owned()
-        }
+/// Finds out why the connection to `host` or its TLS handshake has failed.
+fn explain_handshake_error(error: io::Error, host: &str) -> ServerError {
+    match HandshakeFailure::of(&error) {
+        HandshakeFailure::Certificate(CertificateError::UnknownIssuer) => ServerError::OtherCluster,
         HandshakeFailure::Certificate(
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-        ) => format!(
-            "{WRONG_NAME} {host}; start that master with `--tls-san {host}`, or connect to the \
-             address of one of its network interfaces"
-        ),
-        HandshakeFailure::OutOfDate => format!(
-            "its certificate is not valid at {}, the time of this machine; set the clocks of \
-             both machines (`timedatectl set-ntp true`)",
-            Timestamp::now().strftime("%F %T UTC")
-        ),
-        _ => error.to_string(),
+        ) => ServerError::WrongName(host.to_owned()),
+        HandshakeFailure::OutOfDate => ServerError::OutOfDate(Timestamp::now()),
+        _ => ServerError::Connection(error),
     }
 }
 
@@ -119,12 +128,13 @@ mod tests {
     #[test]
     fn errors_of_the_handshake_name_the_way_out() {
         let explanation = |invalid| {
-            explain_handshake_error(&std::io::Error::other(Error::InvalidCertificate(invalid)), "a")
+            let error = io::Error::other(Error::InvalidCertificate(invalid));
+            explain_handshake_error(error, "a").to_string()
         };
         assert!(explanation(CertificateError::NotValidForName).contains("`--tls-san a`"));
         assert!(explanation(CertificateError::UnknownIssuer).contains("`skiff token create`"));
         assert!(explanation(CertificateError::NotValidYet).contains("timedatectl"));
-        assert_eq!(explain_handshake_error(&std::io::Error::other("reset"), "a"), "reset");
+        assert_eq!(explain_handshake_error(io::Error::other("reset"), "a").to_string(), "reset");
     }
 
     #[test]

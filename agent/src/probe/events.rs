@@ -4,16 +4,17 @@ use k8s_openapi::api::core::v1::Container;
 use skiff_api::{messages, reasons};
 
 use super::check::Outcome;
-use super::{KillRequest, ProbeKind, Target, probe_spec};
+use super::{KillCause, KillRequest, ProbeKind, Target, probe_spec};
 use crate::events::{Recorder, Severity};
 use crate::metrics::probes;
 
 /// Returns the request to kill a container whose startup or liveness probe has failed too often.
 pub(super) fn kill_request_for(container: &Container, kind: ProbeKind) -> KillRequest {
-    let cause = messages::stopped_for_probe(&container.name, kind.display_name());
+    let message = messages::stopped_for_probe(&container.name, kind.display_name());
     let probe = probe_spec(container, kind);
     KillRequest {
-        message: cause + KillRequest::WILL_RESTART,
+        message,
+        cause: KillCause::FailedProbe,
         grace_seconds: probe.and_then(|probe| probe.termination_grace_period_seconds),
     }
 }

@@ -20,18 +20,22 @@ pub struct Health {
 /// A request to the pod worker to kill a container, because a probe or hook has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KillRequest {
-    /// The message of the Event that tells the user why the container is killed.
+    /// The message that tells the user why the container is killed.
     pub message: String,
+    /// The kind of failure. It decides whether and when the container restarts.
+    pub cause: KillCause,
     /// The failed probe's `terminationGracePeriodSeconds`. If it is set, it replaces the pod's
     /// grace period.
     pub grace_seconds: Option<i64>,
 }
 
-impl KillRequest {
-    /// The suffix of the Event message about a container that is killed after a failed probe. The
-    /// pod worker removes the suffix if the container will not restart.
-    ///
-    /// A separate field in `KillRequest` would be simpler. But the struct is part of this crate's
-    /// published API, so a new field would break code that uses the crate.
-    pub(crate) const WILL_RESTART: &str = ", will be restarted";
+/// The reason why a container is killed although its pod keeps running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KillCause {
+    /// A startup or liveness probe has failed too often.
+    FailedProbe,
+    /// The `postStart` hook has failed.
+    FailedHook,
+    /// The agent has already begun to stop the container in order to restart it.
+    BegunRestart,
 }

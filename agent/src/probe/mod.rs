@@ -49,7 +49,7 @@ use crate::pause::PauseGate;
 use crate::runtime::Runtime;
 use check::{Outcome, PreparedProbe};
 use events::{kill_request_for, record_metric_and_event};
-pub use health::{Health, KillRequest};
+pub use health::{Health, KillCause, KillRequest};
 use state::{Change, ProbeState};
 
 /// The capacity of the probe scheduler's command queue. Senders wait while the queue is full.

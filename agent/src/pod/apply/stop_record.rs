@@ -6,7 +6,8 @@
 //! restarted and forgot this, a Job would count unfinished work as a success.
 //!
 //! So the agent writes a record before it sends the stop signal. The record is a file in the pod's
-//! directory. Its first line is the ID of the stopped container, and the rest is the reason.
+//! directory. Its first line is the ID of the stopped container, and the rest is the reason. After
+//! a failed `postStart` hook, the reason is exactly `FailedPostStartHook`.
 
 use std::path::PathBuf;
 
@@ -15,7 +16,9 @@ use skiff_api::pod::{container_named, uid};
 use skiff_util::files::Access;
 
 use super::super::context::Context;
+use super::super::model::FAILED_HOOK;
 use super::super::restart_policy::restarts;
+use crate::probe::KillCause;
 use crate::volume;
 
 /// Records that the run `id` of the container `name` is being stopped for a restart.
@@ -33,18 +36,19 @@ pub(super) async fn write_stop_record(ctx: &Context, pod: &Pod, name: &str, id: 
     }
 }
 
-/// Returns why the run `id` of the container `name` was stopped for a restart. Returns `None` if
-/// there is no record of that run.
+/// Returns why the run `id` of the container `name` was stopped for a restart, as the cause and
+/// the message. Returns `None` if there is no record of that run.
 pub(in crate::pod) async fn read_stop_record(
     ctx: &Context,
     pod: &Pod,
     name: &str,
     id: &str,
-) -> Option<String> {
+) -> Option<(KillCause, String)> {
     let path = record_path(ctx, pod, name)?;
     let text = tokio::fs::read_to_string(path).await.ok()?;
     let (recorded_id, why) = text.split_once('\n')?;
-    (recorded_id == id).then(|| why.to_owned())
+    let cause = if why == FAILED_HOOK { KillCause::FailedHook } else { KillCause::BegunRestart };
+    (recorded_id == id).then(|| (cause, why.to_owned()))
 }
 
 /// Returns the path of the container's record. Returns `None` if the container needs no record,

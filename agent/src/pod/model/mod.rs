@@ -27,7 +27,7 @@ use k8s_openapi::api::core::v1::{
 use skiff_api::reasons;
 use skiff_util::clock::later;
 
-use crate::probe::{Health, KillRequest};
+use crate::probe::{Health, KillCause, KillRequest};
 use crate::runtime::{Container, State, User, labels};
 
 pub use disruption::{Disruption, EVICTED, PREEMPTED, TERMINATED};
@@ -544,7 +544,7 @@ impl Observed {
 
     /// Whether the postStart hook of this run has failed.
     pub(super) fn has_failed_hook(&self, attempt: &Attempt) -> bool {
-        self.kill_request(attempt).is_some_and(|request| request.message == FAILED_HOOK)
+        self.kill_request(attempt).is_some_and(|request| request.cause == KillCause::FailedHook)
     }
 
     /// Whether the container is running, but its postStart hook has not succeeded yet.

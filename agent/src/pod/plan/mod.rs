@@ -34,7 +34,7 @@ use super::model::{
 };
 use super::resize::other_limits;
 use super::restart_policy::{ended_for_good, is_once, restarts, should_restart_after_exit};
-use crate::probe::KillRequest;
+use crate::probe::{KillCause, KillRequest};
 use crate::runtime::{Limits, State, labels};
 
 /// The steps that the worker should start now, and the time at which it should plan again.
@@ -566,7 +566,7 @@ impl Plan {
             && let Some(request) = &health.kill_request
         {
             let grace = grace_of_kill_request(request).unwrap_or(restart_grace);
-            let message = killing_event_message(request, pod, container).to_owned();
+            let message = killing_event_message(request, pod, container);
             self.plan_container_stop(container, attempt, grace, message);
             return;
         }
@@ -660,16 +660,13 @@ fn grace_of_kill_request(request: &KillRequest) -> Option<Duration> {
     Some(Duration::from_secs(seconds))
 }
 
-/// Returns the Event message for a kill request. The message of a failed probe announces a
-/// restart. That announcement is removed if the restart policy forbids a restart.
-fn killing_event_message<'a>(
-    request: &'a KillRequest,
-    pod: &Pod,
-    container: &Container,
-) -> &'a str {
-    match request.message.strip_suffix(KillRequest::WILL_RESTART) {
-        Some(cause) if !restarts(pod, container, SIGKILL_EXIT_CODE) => cause,
-        _ => request.message.as_str(),
+/// Returns the Event message for a kill request. After a failed probe, the message also announces
+/// the restart, unless the restart policy forbids a restart.
+fn killing_event_message(request: &KillRequest, pod: &Pod, container: &Container) -> String {
+    if request.cause == KillCause::FailedProbe && restarts(pod, container, SIGKILL_EXIT_CODE) {
+        format!("{}, will be restarted", request.message)
+    } else {
+        request.message.clone()
     }
 }
 

@@ -4,9 +4,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 
 use super::*;
-use crate::pod::model::FAILED_HOOK;
 use crate::pod::testing::{at, container, pod, sandbox};
-use crate::probe::KillRequest;
+use crate::probe::{KillCause, KillRequest};
 use crate::runtime::labels;
 
 /// The time at which the container of each test exits, in seconds.
@@ -43,9 +42,9 @@ impl WatchedPod {
         self.set_run(number, State::Exited { exit_code, oom_killed, error, started, finished });
     }
 
-    fn request_kill(&mut self, number: u32, message: &str) {
+    fn request_kill(&mut self, number: u32, cause: KillCause) {
         let health = self.observed.health.entry(format!("a-{number}")).or_default();
-        health.kill_request = Some(KillRequest { message: message.into(), grace_seconds: None });
+        health.kill_request = Some(KillRequest { message: "m".into(), cause, grace_seconds: None });
     }
 
     fn set_hook_pending(&mut self, number: u32, is_pending: bool) {
@@ -104,7 +103,7 @@ fn a_container_that_the_agent_replaces_keeps_running_but_is_not_ready() {
         let mut watched = WatchedPod::new(policy);
         watched.start(0);
         assert_eq!(watched.row_after(-1), "Running 0");
-        watched.request_kill(0, "failed liveness probe");
+        watched.request_kill(0, KillCause::FailedProbe);
         watched.exit(0, exit_code, false);
         watched.begin_next_start();
         assert_eq!(watched.row_after(0), "Running 0", "{policy}");
@@ -121,7 +120,7 @@ fn a_container_that_the_agent_replaces_keeps_running_but_is_not_ready() {
 #[test]
 fn a_failed_probe_shows_its_back_off_at_once() {
     let mut watched = WatchedPod::new("Always");
-    watched.request_kill(2, "failed liveness probe");
+    watched.request_kill(2, KillCause::FailedProbe);
     watched.exit(2, 137, false);
     assert_eq!(watched.row_after(0), "CrashLoopBackOff 2");
 
@@ -141,7 +140,7 @@ fn a_failed_probe_causes_a_back_off_only_if_the_previous_exit_was_recent() {
         let exit =
             State::Exited { exit_code: 137, oom_killed: false, error, started: None, finished };
         watched.set_run(restarts - 1, exit);
-        watched.request_kill(restarts, "failed liveness probe");
+        watched.request_kill(restarts, KillCause::FailedProbe);
         watched.exit(restarts, 137, false);
         watched.observed.ips = vec![IpAddr::from([10, 244, 0, 2])];
 
@@ -161,7 +160,7 @@ fn a_failed_probe_causes_a_back_off_only_if_the_previous_exit_was_recent() {
 #[test]
 fn a_stopped_container_of_a_deleted_pod_shows_as_terminated() {
     let mut watched = WatchedPod::new("Always");
-    watched.request_kill(2, "failed liveness probe");
+    watched.request_kill(2, KillCause::FailedProbe);
     watched.exit(2, 137, false);
     watched.pod.metadata.deletion_timestamp = Some(Time(at(EXIT_SECOND + 30)));
     assert_eq!(watched.row_after(0), "Error 2");
@@ -183,7 +182,7 @@ fn a_container_is_being_created_until_its_hook_has_succeeded() {
 #[test]
 fn a_failing_hook_shows_its_error_and_then_the_back_off() {
     let mut watched = WatchedPod::new("Always");
-    watched.request_kill(0, FAILED_HOOK);
+    watched.request_kill(0, KillCause::FailedHook);
     watched.exit(0, 137, false);
     assert_eq!(watched.row_after(0), "PostStartHookError 0");
 
@@ -191,7 +190,7 @@ fn a_failing_hook_shows_its_error_and_then_the_back_off() {
     watched.set_hook_pending(1, true);
     assert_eq!(watched.row_after(0), "PostStartHookError 1");
 
-    watched.request_kill(1, FAILED_HOOK);
+    watched.request_kill(1, KillCause::FailedHook);
     watched.exit(1, 137, false);
     assert_eq!(watched.row_after(0), "PostStartHookError 1");
     assert_eq!(watched.row_after(3), "CrashLoopBackOff 1");

@@ -26,7 +26,7 @@ use super::paced::NodeChangingJob;
 use super::{JobResult, Worker};
 use crate::error::AgentStepError;
 use crate::events::Severity;
-use crate::probe::KillRequest;
+use crate::probe::{KillCause, KillRequest};
 use crate::runtime::{Limits, labels};
 use crate::volume;
 
@@ -273,7 +273,7 @@ impl Worker {
         // example after a failed liveness probe. Record that reason, so that the container is
         // restarted even if it exits with the code 0.
         if !stop.message.is_empty() {
-            self.record_kill_request(&stop.id, &stop.message);
+            self.record_kill_request(&stop.id, KillCause::BegunRestart, &stop.message);
         }
         let deadline = later(now, signed(stop.grace));
         self.observed.busy.insert(stop.name.clone(), Work::Stopping(deadline));
@@ -301,8 +301,8 @@ impl Worker {
 
     /// Records why the container `id` must be killed. If a reason is already recorded, the first
     /// reason is kept.
-    pub(super) fn record_kill_request(&mut self, id: &str, message: &str) {
-        let request = KillRequest { message: message.to_owned(), grace_seconds: None };
+    pub(super) fn record_kill_request(&mut self, id: &str, cause: KillCause, message: &str) {
+        let request = KillRequest { message: message.to_owned(), cause, grace_seconds: None };
         let health = self.observed.health.entry(id.to_owned()).or_default();
         health.kill_request.get_or_insert(request);
     }

@@ -214,8 +214,10 @@ impl Worker {
         for name in names {
             let Some(attempt) = self.observed.latest(&name) else { continue };
             let id = attempt.id().to_owned();
-            if let Some(why) = apply::read_stop_record(&self.ctx, &self.pod, &name, &id).await {
-                self.record_kill_request(&id, &why);
+            if let Some((cause, message)) =
+                apply::read_stop_record(&self.ctx, &self.pod, &name, &id).await
+            {
+                self.record_kill_request(&id, cause, &message);
             }
         }
     }

@@ -20,6 +20,7 @@ use super::Worker;
 use super::report::ReportedStatus;
 use crate::error::AgentStepError;
 use crate::events::Severity;
+use crate::probe::KillCause;
 use crate::revision::Revision;
 use crate::runtime::{Container, RuntimeError, labels};
 use crate::volume::Volumes;
@@ -192,7 +193,7 @@ impl Worker {
         let health = self.observed.health.entry(id.to_owned()).or_default();
         health.hook_pending = result.is_err();
         if let Err(error) = result {
-            self.record_kill_request(id, FAILED_HOOK);
+            self.record_kill_request(id, KillCause::FailedHook, FAILED_HOOK);
             self.record_warning_event(
                 Some(name),
                 FAILED_HOOK,

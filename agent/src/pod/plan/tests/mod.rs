@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::pod::model::Work;
 use crate::pod::testing::{at, container, from_json, pod, sandbox};
-use crate::probe::{Health, KillRequest};
+use crate::probe::{Health, KillCause, KillRequest};
 
 fn observed_state(containers: Vec<crate::runtime::Container>) -> Observed {
     let mut observed = Observed::new(containers);
@@ -419,7 +419,8 @@ fn a_lost_sandbox_is_replaced_with_all_containers() {
 fn condemned_and_changed_containers_are_stopped_and_replaced() {
     let kill_request = |grace_seconds| {
         let mut state = observed_state(vec![sandbox(0, true), container("a", 0, RUNNING)]);
-        let kill_request = Some(KillRequest { message: "m".into(), grace_seconds });
+        let kill_request =
+            Some(KillRequest { message: "m".into(), cause: KillCause::FailedProbe, grace_seconds });
         state.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
         state
     };
@@ -521,24 +522,20 @@ fn removed_containers_still_count_as_restarts() {
 #[test]
 fn containers_stopped_for_a_restart_return_even_after_exit_code_0() {
     let cases = [
-        ("OnFailure", None, "probe", "start a 1 1"),
-        ("OnFailure", None, "FailedPostStartHook", "release"),
-        ("Never", None, "probe", "release"),
-        ("Never", Some("new"), "changed", "start a 1 0"),
+        ("OnFailure", None, KillCause::FailedProbe, "start a 1 1"),
+        ("OnFailure", None, KillCause::FailedHook, "release"),
+        ("Never", None, KillCause::FailedProbe, "release"),
+        ("Never", Some("new"), KillCause::BegunRestart, "start a 1 0"),
     ];
-    for (policy, image, kill_message, expected) in cases {
+    for (policy, image, cause, expected) in cases {
         let mut pod =
             pod(json!({"containers": [{"name": "a", "image": image}], "restartPolicy": policy}));
         let mut state = observed_state(vec![sandbox(0, true), container("a", 0, exited(0, 999))]);
-        let kill_request = Some(KillRequest { message: kill_message.into(), grace_seconds: None });
+        let kill_request = Some(KillRequest { message: "m".into(), cause, grace_seconds: None });
         state.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
         for agent in 0..3 {
             let plan = plan_pod(&pod, false, &state, None, at(1000));
-            assert_eq!(
-                action_summaries(&plan),
-                [expected],
-                "{policy}, {kill_message}, agent {agent}"
-            );
+            assert_eq!(action_summaries(&plan), [expected], "{policy}, {cause:?}, agent {agent}");
             pod.status = Some(crate::pod::status::compute(&pod, &state, &[], at(1000)));
             state.health.clear();
         }
@@ -571,7 +568,11 @@ fn init_containers_run_once_in_each_sandbox() {
 fn a_kill_announces_a_restart_only_if_one_follows() {
     let full = "failed, will be restarted";
     let mut state = observed_state(vec![sandbox(0, true), container("a", 0, RUNNING)]);
-    let kill_request = Some(KillRequest { message: full.into(), grace_seconds: None });
+    let kill_request = Some(KillRequest {
+        message: "failed".into(),
+        cause: KillCause::FailedProbe,
+        grace_seconds: None,
+    });
     state.health.insert("a-0".into(), Health { kill_request, ..Health::default() });
     for (policy, expected) in [("OnFailure", full), ("Never", "failed")] {
         let plan = plan_pod(&pod(spec_with_restart_policy(policy)), false, &state, None, at(1000));
