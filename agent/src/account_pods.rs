@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::bail;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use skiff_api::account::is_account;
@@ -13,7 +14,6 @@ use skiff_network_pods::PodNetwork;
 use tokio::time::timeout;
 
 use crate::add_on::{AddOn, SandboxStep};
-use crate::error::AgentStepError;
 
 /// Timeout for reading a Namespace from the API.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,10 +25,10 @@ pub(crate) struct AccountPods {
 }
 
 impl AccountPods {
-    async fn belongs_to_account(&self, namespace: &str) -> Result<bool, AgentStepError> {
+    async fn belongs_to_account(&self, namespace: &str) -> anyhow::Result<bool> {
         let api = Api::<Namespace>::all(self.client.clone());
         let Ok(response) = timeout(RESPONSE_TIMEOUT, api.get_opt(namespace)).await else {
-            return Err("no answer from the API server".into());
+            bail!("no answer from the API server");
         };
         Ok(response?.is_some_and(|namespace| is_account(&namespace.metadata)))
     }
@@ -40,7 +40,7 @@ impl AddOn for AccountPods {
         &self,
         pod: &Pod,
         step: SandboxStep<'_>,
-    ) -> Result<(), AgentStepError> {
+    ) -> anyhow::Result<()> {
         if !matches!(step, SandboxStep::Attaching) || is_static(pod) {
             return Ok(());
         }
@@ -53,7 +53,7 @@ impl AddOn for AccountPods {
             Err(_) if self.network.addresses(uid(pod)).is_some() => {}
             Err(cause) => {
                 let step = format!("cannot tell whether namespace {namespace} belongs to a user");
-                return Err(AgentStepError::with_context(step, cause));
+                return Err(cause.context(step));
             }
         }
         Ok(())

@@ -17,7 +17,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use skiff_api::pod::uid;
 
-use crate::error::AgentStepError;
 use crate::runtime::ContainerSpec;
 
 /// The types of the pod conditions that add-ons set.
@@ -51,7 +50,7 @@ pub(crate) trait AddOn: Send + Sync {
         &self,
         pod: &Pod,
         step: SandboxStep<'_>,
-    ) -> Result<(), AgentStepError>;
+    ) -> anyhow::Result<()>;
 
     /// Lets the add-on change the `ContainerSpec` of a container before the container is created.
     async fn extend_container_spec(
@@ -59,7 +58,7 @@ pub(crate) trait AddOn: Send + Sync {
         _: &Pod,
         _: &Container,
         _: &mut ContainerSpec,
-    ) -> Result<(), AgentStepError> {
+    ) -> anyhow::Result<()> {
         Ok(())
     }
 
@@ -122,11 +121,9 @@ impl AddOn for skiff_network_policy::Gate {
         &self,
         pod: &Pod,
         step: SandboxStep<'_>,
-    ) -> Result<(), AgentStepError> {
+    ) -> anyhow::Result<()> {
         match step {
-            SandboxStep::Attaching => {
-                self.before_attach(pod).await.map_err(AgentStepError::other)?
-            }
+            SandboxStep::Attaching => self.before_attach(pod).await?,
             SandboxStep::Attached(addresses) => self.attached(pod, addresses).await,
             SandboxStep::Ending => {}
             SandboxStep::Detached => self.detached(uid(pod)).await,

@@ -149,7 +149,7 @@ pub async fn teardown(
         let cgroups = HostCgroups::new(runtime.clone(), docker_socket, instance);
         cgroups.find().await;
         for uid in cgroups.pods() {
-            failures.extend(cgroups.remove(&uid).await.err());
+            failures.extend(cgroups.remove(&uid).await.err().map(|error| format!("{error:#}")));
         }
         if let Err(error) = shutdown::teardown(config.logind_conf_dir.clone(), instance).await {
             failures.push(format!("cannot remove Skiff's setting for logind: {error}"));

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use anyhow::bail;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 
@@ -52,16 +53,16 @@ impl PodCgroups for FakeCgroups {
         self.inner.lock().limits.keys().cloned().collect()
     }
 
-    async fn ensure(&self, uid: &str, limits: &Limits) -> Result<String, String> {
+    async fn ensure(&self, uid: &str, limits: &Limits) -> anyhow::Result<String> {
         let mut state = self.inner.lock();
         if let Some(failure) = &state.failure {
-            return Err(failure.clone());
+            bail!("{failure}");
         }
         state.limits.insert(uid.to_owned(), limits.clone());
         Ok(format!("/pod/{uid}"))
     }
 
-    async fn remove(&self, uid: &str) -> Result<(), String> {
+    async fn remove(&self, uid: &str) -> anyhow::Result<()> {
         self.inner.lock().limits.remove(uid);
         Ok(())
     }

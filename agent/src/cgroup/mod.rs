@@ -58,10 +58,10 @@ pub trait PodCgroups: Send + Sync {
 
     /// Ensures that the pod `uid` has a cgroup with these limits, by creating or updating the
     /// cgroup. Returns the value of Docker's `CgroupParent` for the pod's containers.
-    async fn ensure(&self, uid: &str, limits: &Limits) -> Result<String, String>;
+    async fn ensure(&self, uid: &str, limits: &Limits) -> anyhow::Result<String>;
 
     /// Removes a pod's cgroup. The pod's containers must have been removed first.
-    async fn remove(&self, uid: &str) -> Result<(), String>;
+    async fn remove(&self, uid: &str) -> anyhow::Result<()>;
 
     /// Returns the cgroup controllers that the machine lacks.
     fn missing(&self) -> Vec<Controller> {
@@ -235,20 +235,20 @@ impl PodCgroups for HostCgroups {
         self.known.lock().clone()
     }
 
-    async fn ensure(&self, uid: &str, limits: &Limits) -> Result<String, String> {
+    async fn ensure(&self, uid: &str, limits: &Limits) -> anyhow::Result<String> {
         // Record the pod first, because a failed attempt may leave a partly created cgroup that
         // must be removed later.
         self.known.lock().insert(uid.to_owned());
         let limits = controllers::enforceable_limits(limits.clone(), &self.missing);
-        self.create_or_update_cgroup(uid, &limits).await.map_err(|error| format!("{error:#}"))
+        self.create_or_update_cgroup(uid, &limits).await
     }
 
-    async fn remove(&self, uid: &str) -> Result<(), String> {
+    async fn remove(&self, uid: &str) -> anyhow::Result<()> {
         if !self.known.lock().contains(uid) {
             return Ok(());
         }
         let removed = self.remove_cgroup(uid).await;
-        removed.map_err(|error| format!("cannot remove the cgroup of pod {uid}: {error:#}"))?;
+        removed.with_context(|| format!("cannot remove the cgroup of pod {uid}"))?;
         self.known.lock().remove(uid);
         Ok(())
     }
@@ -311,8 +311,10 @@ mod tests {
         assert!(runtime.calls().is_empty());
         // An engine that does not report its cgroup driver cannot have pod cgroups.
         let error = cgroups.ensure("u", &Limits::default()).await.unwrap_err();
+        let error = format!("{error:#}");
         assert!(error.contains("no cgroups that the agent can set"), "{error}");
         let error = cgroups.ensure("../u", &Limits::default()).await.unwrap_err();
+        let error = format!("{error:#}");
         assert!(error.contains("cannot name a cgroup"), "{error}");
     }
 }

@@ -28,17 +28,28 @@ const PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// The reason why the value of an eviction flag is invalid.
 #[derive(Debug, thiserror::Error)]
-enum FlagError {
+pub enum FlagError {
+    /// The text is not the name of a signal.
     #[error("{0:?} is not one of {names}", names = Signal::ALL.map(Signal::name).join(", "))]
     Signal(String),
+    /// The text ends in `%`, but is not a valid percentage.
     #[error("{0:?} is not a percentage from 0% to 100%")]
     Share(String),
+    /// The text is neither a quantity nor a percentage.
     #[error("{0:?} is neither an amount such as 500Mi nor a percentage such as 10%")]
     Amount(String),
+    /// The text is not a duration.
     #[error("{0:?} is not a duration such as 90s or 1m30s")]
     Duration(String),
+    /// An entry of the list lacks the operator between the signal and its value.
     #[error("{part:?} is not of the form {example}")]
-    Form { part: String, example: &'static str },
+    Form {
+        /// The invalid entry.
+        part: String,
+        /// A valid entry for the same flag.
+        example: &'static str,
+    },
+    /// The list has two entries for this signal.
     #[error("the signal {0} is specified twice")]
     Twice(&'static str),
 }
@@ -138,30 +149,23 @@ pub type Bounds = BTreeMap<Signal, Bound>;
 pub type Graces = BTreeMap<Signal, Duration>;
 
 /// Parses a list of eviction thresholds, such as `memory.available<100Mi,nodefs.available<10%`.
-pub fn read_thresholds(text: &str) -> Result<Bounds, String> {
+pub fn read_thresholds(text: &str) -> Result<Bounds, FlagError> {
     parse_signal_list(text, '<', "memory.available<100Mi", Bound::parse)
-        .map_err(|error| error.to_string())
 }
 
 /// Parses a list of minimum amounts to reclaim, such as
 /// `memory.available=200Mi,nodefs.available=5%`.
-pub fn read_reclaims(text: &str) -> Result<Bounds, String> {
+pub fn read_reclaims(text: &str) -> Result<Bounds, FlagError> {
     parse_signal_list(text, '=', "nodefs.available=500Mi", Bound::parse)
-        .map_err(|error| error.to_string())
 }
 
 /// Parses a list of grace periods for soft thresholds, such as `memory.available=1m30s`.
-pub fn read_graces(text: &str) -> Result<Graces, String> {
-    parse_signal_list(text, '=', "memory.available=1m30s", parse_duration)
-        .map_err(|error| error.to_string())
+pub fn read_graces(text: &str) -> Result<Graces, FlagError> {
+    parse_signal_list(text, '=', "memory.available=1m30s", read_duration)
 }
 
 /// Parses a duration such as `90s`, `1m30s` or `2h`.
-pub fn read_duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text).map_err(|error| error.to_string())
-}
-
-fn parse_duration(text: &str) -> Result<Duration, FlagError> {
+pub fn read_duration(text: &str) -> Result<Duration, FlagError> {
     skiff_text::duration::parse_lenient(text).ok_or_else(|| FlagError::Duration(text.to_owned()))
 }
 
@@ -280,7 +284,7 @@ mod tests {
             ("memory.available<1Mi,memory.available<2Mi", "memory.available is specified twice"),
         ];
         for (text, expected) in wrong {
-            let error = read_thresholds(text).unwrap_err();
+            let error = read_thresholds(text).unwrap_err().to_string();
             assert!(error.contains(expected), "{text}: {error}");
         }
         for text in ["soon", "-5s", "5"] {

@@ -25,6 +25,7 @@ mod docker_tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Container as Spec, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use parking_lot::Mutex;
@@ -193,7 +194,7 @@ impl Devices {
 
     /// Returns the settings that give `container` its devices. If terminating pods still use the
     /// devices, waits until they are released.
-    pub async fn grant(&self, pod: &Pod, container: &Spec) -> Result<Granted, String> {
+    pub async fn grant(&self, pod: &Pod, container: &Spec) -> anyhow::Result<Granted> {
         loop {
             let mut released = std::pin::pin!(self.released.notified());
             // Other pods may release devices. Start to listen for releases before trying to
@@ -201,7 +202,7 @@ impl Devices {
             released.as_mut().enable();
             match self.allocate(pod) {
                 Ok(()) => break,
-                Err(Refused::Short(short)) => return Err(short.to_string()),
+                Err(Refused::Short(short)) => return Err(short.into()),
                 Err(Refused::NotYet) => released.await,
             }
         }
@@ -213,7 +214,7 @@ impl Devices {
             visible: self.offers.nvidia.then(|| NO_VISIBLE_GPUS.to_owned()),
         };
         for (resource, ids) in container_devices.into_iter().flatten() {
-            let pool = self.offers.pools.get(resource).ok_or_else(|| {
+            let pool = self.offers.pools.get(resource).with_context(|| {
                 format!("the container runtime no longer serves devices of the resource {resource}")
             })?;
             if pool.driver == offer::NVIDIA {
@@ -249,7 +250,7 @@ mod tests {
         crate::pod::testing::named_pod(uid, json!({"containers": containers}))
     }
 
-    fn try_grant(devices: &Devices, pod: &Pod) -> Result<Granted, String> {
+    fn try_grant(devices: &Devices, pod: &Pod) -> anyhow::Result<Granted> {
         let granted = devices.grant(pod, &pod.spec.as_ref().unwrap().containers[0]);
         granted.now_or_never().expect("it need not wait")
     }
@@ -346,7 +347,7 @@ mod tests {
         let label = devices.label(&pod("1", 1)).unwrap();
         let next = Devices::default();
         next.adopt("1", &[container(labels::SANDBOX, &label, true)]);
-        let error = try_grant(&next, &pod("1", 1)).unwrap_err();
+        let error = try_grant(&next, &pod("1", 1)).unwrap_err().to_string();
         assert!(error.contains("no longer serves"), "{error}");
     }
 }

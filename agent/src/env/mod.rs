@@ -44,8 +44,22 @@ pub struct Sources {
 
 /// Identifies a file in a volume by the volume's name and the file's path within the volume.
 pub type FileKey = (String, String);
-/// The text of an environment file, or the error message if the file cannot be read.
-pub type EnvFile = Result<String, String>;
+/// The text of an environment file, or the reason why the file cannot be read.
+pub type EnvFile = Result<String, EnvFileError>;
+
+/// The reason why an environment file cannot be read.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum EnvFileError {
+    /// The pod has no volume with this name.
+    #[error(
+        "the pod has no prepared volume named {0:?}; check the volumeName in the variable's \
+         fileKeyRef"
+    )]
+    NoVolume(String),
+    /// The volume exists, but the file in it is missing, unreadable or too large.
+    #[error("{0}")]
+    Read(Arc<std::io::Error>),
+}
 
 /// The error for a variable whose source cannot be resolved. The message is shown to users.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -30,7 +30,10 @@ fn sources() -> Sources {
         files: [
             (("v".to_owned(), "ok.env".to_owned()), Ok("KEY='yes'\n".to_owned())),
             (("v".to_owned(), "bad.env".to_owned()), Ok("KEY".to_owned())),
-            (("v".to_owned(), "no.env".to_owned()), Err("gone".to_owned())),
+            (
+                ("v".to_owned(), "no.env".to_owned()),
+                Err(EnvFileError::Read(std::io::Error::other("gone").into())),
+            ),
         ]
         .into(),
         allocatable: [("cpu".to_owned(), Quantity("2".into()))].into(),

@@ -36,6 +36,7 @@ use tracing::{debug, info, warn};
 pub use self::node::{MAX_NODES, name};
 use self::node::{new_node, ready_node_status};
 use self::pod::{PodAddressAllocator, PodReport, plan_pod_status_report};
+use crate::error::describe;
 use crate::node::new_lease;
 use crate::pod::api::{delete_object, write_status};
 
@@ -229,12 +230,15 @@ async fn send_pod_report(client: Client, slots: Arc<ReportLimits>, pod: Pod, rep
         let sent = match &report {
             PodReport::Gone => delete_object(&client, &pod).await,
             PodReport::Running(status) | PodReport::Completed(status) => {
-                write_status(&client, &pod, status).await.map(drop).map_err(String::from)
+                write_status(&client, &pod, status).await.map(drop)
             }
         };
         drop(slot);
         let Err(error) = sent else { return };
-        debug!(error, "cannot report the pod's state; the report will be sent again");
+        debug!(
+            error = describe(&error),
+            "cannot report the pod's state; the report will be sent again"
+        );
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }

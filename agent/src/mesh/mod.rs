@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container, Namespace, Pod};
 use skiff_api::mesh::{self, CONDITION, LEAVING, MemberSelector};
@@ -40,7 +41,6 @@ use self::companion::MeshPodObserver;
 use self::labels::NamespaceLabelCache;
 use crate::add_on::{AddOn, PodObserver, SandboxStep, WakeWorker};
 use crate::config::Config;
-use crate::error::AgentStepError;
 use crate::runtime::labels::{BACK_OFF, STEADY, STOP_TIMEOUT};
 use crate::runtime::{ContainerSpec, Mount};
 
@@ -117,7 +117,7 @@ impl Mesh {
     /// Reads the mesh label of a starting pod's namespace directly from the API. The watch could
     /// deliver the label later than the pod, and the pod's first connections would then be
     /// unencrypted.
-    async fn read_namespace_label(&self, pod: &Pod) -> Result<(), AgentStepError> {
+    async fn read_namespace_label(&self, pod: &Pod) -> anyhow::Result<()> {
         if is_static(pod)
             || MemberSelector::DISABLED.is_wanted(pod) == MemberSelector::ENABLED.is_wanted(pod)
         {
@@ -126,8 +126,8 @@ impl Mesh {
         let name = namespace(pod);
         let cause = match timeout(RESPONSE_TIMEOUT, self.read_deciding_namespaces(pod)).await {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => AgentStepError::from(error),
-            Err(_) => "no answer from the API server".into(),
+            Ok(Err(error)) => anyhow::Error::from(error),
+            Err(_) => anyhow!("no answer from the API server"),
         };
         // The Namespace could not be read. Let the pod start anyway if it has run before, or if the
         // Namespace's mesh label is cached. Pods must be able to start again after Docker restarts,
@@ -137,10 +137,7 @@ impl Mesh {
         if has_run || self.labels_tx.borrow().is_wanted(pod).is_some() {
             return Ok(());
         }
-        Err(AgentStepError::with_context(
-            format!("cannot tell whether namespace {name} is in the mesh"),
-            cause,
-        ))
+        Err(cause.context(format!("cannot tell whether namespace {name} is in the mesh")))
     }
 
     /// Reads and caches the Namespaces that decide whether `pod` is a member.
@@ -174,15 +171,14 @@ impl Mesh {
 
     /// Returns the mount that gives the mesh proxy the directory with the agent's socket. Waits
     /// until the agent listens on that socket.
-    async fn socket_dir_mount(&self) -> Result<Mount, AgentStepError> {
+    async fn socket_dir_mount(&self) -> anyhow::Result<Mount> {
         let source = self.directory.display();
         let mut listening_rx = self.listening_tx.subscribe();
         if timeout(RESPONSE_TIMEOUT, listening_rx.wait_for(|listens| *listens)).await.is_err() {
-            return Err(format!(
+            bail!(
                 "the agent cannot listen for the mesh proxy in {source}, the directory for the \
                  agent's Unix socket; see the agent's log"
-            )
-            .into());
+            );
         }
         Ok(Mount::without_propagation(&self.directory, DIRECTORY.into(), true))
     }
@@ -208,7 +204,7 @@ impl AddOn for Mesh {
         &self,
         pod: &Pod,
         step: SandboxStep<'_>,
-    ) -> Result<(), AgentStepError> {
+    ) -> anyhow::Result<()> {
         match step {
             SandboxStep::Attaching => self.read_namespace_label(pod).await?,
             SandboxStep::Ending => {
@@ -229,7 +225,7 @@ impl AddOn for Mesh {
         pod: &Pod,
         container: &Container,
         spec: &mut ContainerSpec,
-    ) -> Result<(), AgentStepError> {
+    ) -> anyhow::Result<()> {
         if is_mesh_proxy(pod) && container.image.as_deref() == Some(skiff_api::gateway::IMAGE) {
             spec.mounts.push(self.socket_dir_mount().await?);
             spec.labels.insert(BACK_OFF.into(), STEADY.into());

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
+use anyhow::anyhow;
 use k8s_openapi::api::core::v1::{Node, NodeAddress, NodeCondition, NodeStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skiff_client::{Change, Reflector};
@@ -13,10 +14,9 @@ use tracing::{info, warn};
 
 use super::runtime_outage::{RuntimeOutage, containers_still_running};
 use super::{Health, NodeAgent, NodeFacts, RuntimeVersionAndImages, advertised, condition};
+use crate::error::describe;
 use crate::revision::{Revision, revision_of};
-use crate::{
-    config::Config, devices, error::AgentStepError, events::Severity, publish::publish_if_changed,
-};
+use crate::{config::Config, devices, events::Severity, publish::publish_if_changed};
 
 /// The agent renews the node's Lease this many times per Lease duration. So the Lease does not
 /// expire if one or two renewals fail.
@@ -121,7 +121,7 @@ impl<'a> Reconciler<'a> {
                     self.next_heartbeat = after(Instant::now(), API_RETRY_DELAY);
                     if !mem::replace(&mut self.is_api_down, true) {
                         warn!(
-                            error = error.to_string(),
+                            error = describe(&error),
                             "cannot renew the node's Lease; the agent will keep trying"
                         );
                     }
@@ -242,7 +242,7 @@ impl<'a> Reconciler<'a> {
             }
             Err(error) => {
                 warn!(
-                    error = error.to_string(),
+                    error = describe(&error),
                     "cannot write the node's status; the agent will try again"
                 );
                 self.next_heartbeat =
@@ -343,10 +343,10 @@ fn gpu_resources_in_capacity(registered: &Node) -> Vec<String> {
 async fn call_with_timeout<T>(
     config: &Config,
     call: impl Future<Output = kube::Result<T>>,
-) -> Result<T, AgentStepError> {
+) -> anyhow::Result<T> {
     let period = config.lease_duration.checked_div(RENEWALS_PER_LEASE).unwrap_or_default();
     let response = tokio::time::timeout(MIN_REQUEST_TIMEOUT.max(period), call).await;
-    Ok(response.map_err(|_| "the API does not answer within the timeout")??)
+    Ok(response.map_err(|_| anyhow!("the API does not answer within the timeout"))??)
 }
 
 /// Waits until the value in `receiver` changes. Waits forever if there is no receiver, or if its

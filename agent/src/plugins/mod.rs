@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use anyhow::anyhow;
 use async_trait::async_trait;
 use futures::{FutureExt, StreamExt};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
@@ -26,7 +27,7 @@ use tokio_stream::StreamMap;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::error::AgentStepError;
+use crate::error::describe;
 
 const GET_INFO: &str = "/pluginregistration.Registration/GetInfo";
 const NOTIFY: &str = "/pluginregistration.Registration/NotifyRegistrationStatus";
@@ -54,7 +55,7 @@ pub(crate) struct Plugin {
 pub(crate) trait PluginHandler: Send + Sync {
     /// Accepts a plug-in, or returns an error. The error is sent to the plug-in for its log, and
     /// the registration is retried.
-    async fn register(&self, plugin: &Plugin) -> Result<(), AgentStepError>;
+    async fn register(&self, plugin: &Plugin) -> anyhow::Result<()>;
     /// Removes a plug-in. This is called once after each `register`. The call happens when the
     /// registration fails or is interrupted, the socket disappears, or the agent stops.
     fn deregister(&self, plugin: &Plugin);
@@ -145,7 +146,7 @@ async fn keep_plugin_registered(socket: PathBuf, handlers: &Handlers) {
     let mut pause = RETRY_MIN;
     let mut logged = String::new();
     loop {
-        match register(&socket, handlers).await.map_err(String::from) {
+        match register(&socket, handlers).await.map_err(|error| describe(&error)) {
             Ok(_registration) => return std::future::pending().await,
             Err(error) if error != logged => {
                 warn!(
@@ -162,10 +163,10 @@ async fn keep_plugin_registered(socket: PathBuf, handlers: &Handlers) {
     }
 }
 
-async fn register(socket: &Path, handlers: &Handlers) -> Result<RegistrationGuard, AgentStepError> {
+async fn register(socket: &Path, handlers: &Handlers) -> anyhow::Result<RegistrationGuard> {
     let info = grpc::call(socket, GET_INFO, (), TIMEOUT).await;
     let PluginInfo { kind, name, endpoint, versions } =
-        info.map_err(|status| grpc::format_status(&status))?;
+        info.map_err(|status| anyhow!(grpc::format_status(&status)))?;
     let endpoint = match endpoint.trim_start_matches("unix://") {
         "" => socket.to_owned(),
         path => PathBuf::from(path),
@@ -177,13 +178,13 @@ async fn register(socket: &Path, handlers: &Handlers) -> Result<RegistrationGuar
                 RegistrationGuard { handler: handler.clone(), plugin: plugin.clone() };
             handler.register(&plugin).await.map(|()| registration)
         }
-        None => Err(format!("Skiff does not support plug-ins of the type {kind:?}").into()),
+        None => Err(anyhow!("Skiff does not support plug-ins of the type {kind:?}")),
     };
-    let error = outcome.as_ref().err().map(AgentStepError::to_string).unwrap_or_default();
+    let error = outcome.as_ref().err().map(describe).unwrap_or_default();
     let status = RegistrationStatus { is_registered: outcome.is_ok(), error };
     let notified: Result<(), _> = grpc::call(socket, NOTIFY, status, TIMEOUT).await;
     let registration = outcome?;
-    notified.map_err(|status| grpc::format_status(&status))?;
+    notified.map_err(|status| anyhow!(grpc::format_status(&status)))?;
     info!(kind, name = plugin.name, "plug-in registered");
     Ok(registration)
 }
@@ -257,7 +258,7 @@ mod tests {
 
     #[async_trait]
     impl PluginHandler for Log {
-        async fn register(&self, plugin: &Plugin) -> Result<(), AgentStepError> {
+        async fn register(&self, plugin: &Plugin) -> anyhow::Result<()> {
             self.record(format!("+{}", plugin.name));
             Ok(())
         }

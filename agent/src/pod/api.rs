@@ -10,17 +10,16 @@ use serde_json::{Value, json};
 use skiff_api::conditions;
 use skiff_api::pod::uid;
 use skiff_api::untyped::Place as _;
-use skiff_client::{Api, chain};
+use skiff_client::Api;
 
 use super::context::Context;
 use super::model::fields;
 use super::status::is_agent_condition;
-use crate::error::AgentStepError;
 use crate::revision::{Revision, revision_of};
 
 /// Deletes the Pod object from the API without a grace period. The call also succeeds if the object
 /// is already deleted, or if a new pod now has the same name.
-pub async fn delete_object(client: &Client, pod: &Pod) -> Result<(), String> {
+pub async fn delete_object(client: &Client, pod: &Pod) -> anyhow::Result<()> {
     let params = DeleteParams {
         preconditions: Some(Preconditions {
             uid: pod.metadata.uid.clone(),
@@ -30,7 +29,7 @@ pub async fn delete_object(client: &Client, pod: &Pod) -> Result<(), String> {
     };
     match pods_api(client, pod).delete(fields::name(pod), &params).await {
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
-        Err(error) => Err(chain(&error)),
+        Err(error) => Err(error.into()),
         Ok(()) => Ok(()),
     }
 }
@@ -40,7 +39,7 @@ pub async fn delete_object(client: &Client, pod: &Pod) -> Result<(), String> {
 pub(super) async fn create_mirror_pod(
     ctx: &Context,
     mirror: &Pod,
-) -> Result<Option<Arc<Pod>>, AgentStepError> {
+) -> anyhow::Result<Option<Arc<Pod>>> {
     match pods_api(&ctx.client, mirror).create(&PostParams::default(), mirror).await {
         Ok(created) => Ok(Some(Arc::new(created))),
         Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => Ok(None),
@@ -59,8 +58,8 @@ pub(crate) async fn write_status(
     client: &Client,
     pod: &Pod,
     status: &PodStatus,
-) -> Result<Option<Revision>, AgentStepError> {
-    let patch = status_patch(pod, status).map_err(AgentStepError::other)?;
+) -> anyhow::Result<Option<Revision>> {
+    let patch = status_patch(pod, status)?;
     let params = PatchParams::default();
     let patch = Patch::Strategic(patch);
     match pods_api(client, pod).patch_status_for_metadata(fields::name(pod), &params, &patch).await

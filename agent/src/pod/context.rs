@@ -29,7 +29,6 @@ use crate::add_on::{AddOn, SandboxStep};
 use crate::cgroup::PodCgroups;
 use crate::config::Config;
 use crate::devices::Devices;
-use crate::error::AgentStepError;
 use crate::events::Recorder;
 use crate::images::Images;
 use crate::metrics::Metrics;
@@ -50,20 +49,20 @@ const NODE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 pub trait Network: Send + Sync {
     /// Connects the pod's sandbox to the pod network, and forwards the host ports `ports` to the
     /// pod. Returns the pod's IP addresses. It is safe to repeat the call for the same sandbox.
-    async fn attach(&self, uid: &str, sandbox_pid: i32, ports: &[HostPort]) -> Result<Ips, String>;
+    async fn attach(&self, uid: &str, sandbox_pid: i32, ports: &[HostPort]) -> anyhow::Result<Ips>;
     /// Disconnects the pod with this UID from the pod network.
-    async fn detach(&self, uid: &str) -> Result<(), String>;
+    async fn detach(&self, uid: &str) -> anyhow::Result<()>;
 }
 
 #[async_trait]
 impl Network for PodNetwork {
-    async fn attach(&self, uid: &str, sandbox_pid: i32, ports: &[HostPort]) -> Result<Ips, String> {
-        let pid = u32::try_from(sandbox_pid).map_err(|error| error.to_string())?;
-        Self::attach(self, uid, pid, ports).await.map_err(|error| chain(&error))
+    async fn attach(&self, uid: &str, sandbox_pid: i32, ports: &[HostPort]) -> anyhow::Result<Ips> {
+        let pid = u32::try_from(sandbox_pid)?;
+        Ok(Self::attach(self, uid, pid, ports).await?)
     }
 
-    async fn detach(&self, uid: &str) -> Result<(), String> {
-        Self::detach(self, uid).await.map_err(|error| chain(&error))
+    async fn detach(&self, uid: &str) -> anyhow::Result<()> {
+        Ok(Self::detach(self, uid).await?)
     }
 }
 
@@ -142,9 +141,9 @@ impl Context {
 
     /// Disconnects the pod from the pod network, and then notifies the add-ons. The notification
     /// releases the NetworkPolicy rules for the pod.
-    pub async fn detach(&self, pod: &Pod) -> Result<(), String> {
+    pub async fn detach(&self, pod: &Pod) -> anyhow::Result<()> {
         self.network.detach(uid(pod)).await?;
-        Ok(self.notify_add_ons(pod, SandboxStep::Detached).await?)
+        self.notify_add_ons(pod, SandboxStep::Detached).await
     }
 
     /// Tells the agent's optional features (NetworkPolicies and the service mesh) about one step in
@@ -153,7 +152,7 @@ impl Context {
         &self,
         pod: &Pod,
         step: SandboxStep<'_>,
-    ) -> Result<(), AgentStepError> {
+    ) -> anyhow::Result<()> {
         for add_on in &self.add_ons {
             add_on.handle_sandbox_network_step(pod, step).await?;
         }

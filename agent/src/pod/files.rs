@@ -31,21 +31,28 @@ pub fn hostname(pod: &Pod) -> String {
 /// The maximum length of a host name in the Linux kernel.
 const MAX_HOSTNAME_LENGTH: usize = 64;
 
+/// The error for a pod whose fully qualified domain name is too long to be its host name.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "Failed to construct FQDN from pod hostname and cluster domain, FQDN {fqdn} is too long \
+     ({MAX_HOSTNAME_LENGTH} characters is the max, {length} characters requested)",
+    length = .fqdn.len()
+)]
+pub struct FqdnTooLong {
+    fqdn: String,
+}
+
 /// Returns the host name that the pod's processes see. Normally this is the short host name. With
 /// `setHostnameAsFQDN` it is the fully qualified domain name (FQDN), if the pod has one.
 ///
 /// Returns an error if the FQDN is longer than the kernel allows.
-pub fn sandbox_hostname(pod: &Pod, cluster_domain: &str) -> Result<String, String> {
+pub fn sandbox_hostname(pod: &Pod, cluster_domain: &str) -> Result<String, FqdnTooLong> {
     let wants_fqdn = spec(pod).set_hostname_as_fqdn == Some(true);
     let Some(full_name) = fqdn(pod, cluster_domain).filter(|_| wants_fqdn) else {
         return Ok(hostname(pod));
     };
     if full_name.len() > MAX_HOSTNAME_LENGTH {
-        return Err(format!(
-            "Failed to construct FQDN from pod hostname and cluster domain, FQDN {full_name} is \
-             too long ({MAX_HOSTNAME_LENGTH} characters is the max, {} characters requested)",
-            full_name.len()
-        ));
+        return Err(FqdnTooLong { fqdn: full_name });
     }
     Ok(full_name)
 }
@@ -346,8 +353,10 @@ mod tests {
             spec["containers"] = json!([]);
             let actual = sandbox_hostname(&pod_with_spec(spec.clone()), "cluster.local");
             match expected {
-                Ok(name) => assert_eq!(actual.as_deref(), Ok(name), "{spec}"),
-                Err(message_end) => assert!(actual.unwrap_err().ends_with(message_end), "{spec}"),
+                Ok(name) => assert_eq!(actual.unwrap(), name, "{spec}"),
+                Err(message_end) => {
+                    assert!(actual.unwrap_err().to_string().ends_with(message_end), "{spec}")
+                }
             }
         }
     }

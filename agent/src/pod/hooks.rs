@@ -5,12 +5,13 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
 
 use crate::pause::PauseBlocker;
 use crate::probe::exec::{begin, ended};
 use crate::probe::http;
-use crate::runtime::{Runtime, RuntimeError};
+use crate::runtime::Runtime;
 
 /// Runs one lifecycle hook for the container with this `id`. The function has no timeout, so the
 /// caller must set one. For an HTTP hook, any response counts as success.
@@ -27,7 +28,7 @@ pub(super) async fn run(
     host: Option<IpAddr>,
     container: &Container,
     blocker: PauseBlocker,
-) -> Result<Option<String>, String> {
+) -> anyhow::Result<Option<String>> {
     if let Some(exec) = &hook.exec {
         let command = exec.command.clone().unwrap_or_default();
         let run = async {
@@ -35,7 +36,7 @@ pub(super) async fn run(
             let session_id = session.id.clone();
             blocker.release_when_started(runtime, &session_id, ended(runtime, session)).await
         };
-        let (code, output) = run.await.map_err(|error: RuntimeError| error.to_string())?;
+        let (code, output) = run.await?;
         return match code {
             0 => Ok(None),
             _ => {
@@ -47,7 +48,7 @@ pub(super) async fn run(
                     output,
                     "the command of a lifecycle hook failed"
                 );
-                Err(format!("command '{}' exited with {code}", command.join(" ")))
+                Err(anyhow!("command '{}' exited with {code}", command.join(" ")))
             }
         };
     }
@@ -60,16 +61,16 @@ pub(super) async fn run(
                 let authority = request.authority();
                 http::get_following_redirects(&request.in_plain(), Duration::MAX)
                     .await
-                    .map_err(|_| error.to_string())?;
+                    .map_err(|_| error)?;
                 Ok(Some(format!(
                     "request to HTTPS lifecycle hook {authority} got HTTP response, retry with \
                      HTTP succeeded"
                 )))
             }
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         };
     }
-    let sleep = hook.sleep.as_ref().ok_or("invalid handler: use exec, httpGet or sleep")?;
+    let sleep = hook.sleep.as_ref().context("invalid handler: use exec, httpGet or sleep")?;
     let seconds = u64::try_from(sleep.seconds).unwrap_or_default();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     Ok(None)
@@ -102,7 +103,7 @@ mod tests {
         (port, request_rx)
     }
 
-    async fn run_http_hook(get: serde_json::Value) -> Result<Option<String>, String> {
+    async fn run_http_hook(get: serde_json::Value) -> anyhow::Result<Option<String>> {
         let hook = serde_json::from_value(json!({"httpGet": get})).unwrap();
         let host = Some(IpAddr::from([127, 0, 0, 1]));
         let blocker = crate::pause::PauseGate::default().block_pauses().await;
@@ -112,7 +113,7 @@ mod tests {
     #[tokio::test]
     async fn any_http_response_completes_a_hook() {
         let (port, request_rx) = start_plain_http_server().await;
-        assert_eq!(run_http_hook(json!({"port": port, "path": "/stop"})).await, Ok(None));
+        assert_eq!(run_http_hook(json!({"port": port, "path": "/stop"})).await.unwrap(), None);
         let request = request_rx.borrow().clone();
         assert!(request.starts_with("get /stop http/1.1"), "{request}");
         assert!(request.contains("user-agent: kube-lifecycle/1.35"), "{request}");

@@ -37,6 +37,7 @@ use super::static_pods::{ManifestDir, has_same_name, is_static_uid};
 use super::vanished;
 use super::worker::Worker;
 use super::workers::PodWorkers;
+use crate::error::describe;
 use crate::runtime::{Container, Event, EventKind, RuntimeError, labels};
 
 /// The allocator returns its unused memory to the operating system after this much idle time. Idle
@@ -423,7 +424,11 @@ impl Manager {
                 let ctx = self.ctx.clone();
                 let delete = async move {
                     if let Err(error) = api::delete_object(&ctx.client, &pod).await {
-                        warn!(error, name = pod.metadata.name, "cannot delete a mirror pod");
+                        warn!(
+                            error = describe(&error),
+                            name = pod.metadata.name,
+                            "cannot delete a mirror pod"
+                        );
                     }
                     // This task is not a pod's worker, so it has no pod UID to return.
                     String::new()

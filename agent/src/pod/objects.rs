@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use futures::FutureExt;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service};
@@ -155,14 +156,14 @@ where
         namespace: &str,
         name: &str,
         uid: &str,
-    ) -> Result<Option<Arc<K>>, String> {
+    ) -> anyhow::Result<Option<Arc<K>>> {
         let mut newest_rx = self.subscribe(namespace, name, uid);
         let first_response = newest_rx.wait_for(Option::is_some);
         let result = tokio::time::timeout(INITIAL_SYNC_TIMEOUT, first_response).await;
         let kind = K::kind(&()).to_lowercase();
         match result {
             Ok(Ok(newest)) => Ok(newest.clone().flatten()),
-            Ok(Err(_)) | Err(_) => Err(format!(
+            Ok(Err(_)) | Err(_) => Err(anyhow!(
                 "failed to sync {kind} {namespace}/{name}: the API server did not respond"
             )),
         }

@@ -21,10 +21,15 @@ pub struct ReadWriteOncePodClaims {
     owners: Mutex<HashMap<(String, String), String>>,
 }
 
+/// The error for a pod whose claim is owned by another pod on this node.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("volume uses the ReadWriteOncePod access mode and is already in use by another pod")]
+pub struct ClaimInUse;
+
 impl ReadWriteOncePodClaims {
     /// Makes `pod` the owner of the claim. `others` are the pods of this node. Returns an error if
     /// another of these pods already owns the claim.
-    pub fn take(&self, pod: &Pod, claim: &str, others: &[Arc<Pod>]) -> Result<(), String> {
+    pub fn take(&self, pod: &Pod, claim: &str, others: &[Arc<Pod>]) -> Result<(), ClaimInUse> {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         let key = (namespace, claim.to_owned());
         let mut owners = self.owners.lock();
@@ -46,9 +51,7 @@ impl ReadWriteOncePodClaims {
             }
         };
         if others.iter().any(|other| owns_claim(other)) {
-            return Err("volume uses the ReadWriteOncePod access mode and is already in use by \
-                        another pod"
-                .to_owned());
+            return Err(ClaimInUse);
         }
         owners.insert(key, uid(pod).to_owned());
         Ok(())
@@ -105,7 +108,7 @@ mod tests {
         let node_pods = [a.clone(), b.clone()];
         assert_eq!(claims.take(&a, "c", &node_pods), Ok(()));
         assert_eq!(claims.take(&a, "c", &node_pods), Ok(()), "it has it");
-        let error = claims.take(&b, "c", &node_pods).unwrap_err();
+        let error = claims.take(&b, "c", &node_pods).unwrap_err().to_string();
         assert!(error.contains("already in use by another pod"), "{error}");
         assert_eq!(claims.take(&b, "other", &node_pods), Ok(()));
 

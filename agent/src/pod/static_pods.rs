@@ -18,6 +18,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, anyhow, bail};
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use serde_json::{Value, json};
@@ -30,7 +31,7 @@ use skiff_text::yaml::mistakes::{self, Written};
 use tokio::net::unix::pipe;
 use tracing::warn;
 
-use crate::error::AgentStepError;
+use crate::error::describe;
 
 /// The annotation that contains the hash of a static pod's manifest. This hash is also the pod's
 /// UID.
@@ -82,7 +83,7 @@ impl ManifestDir {
         let mut pods = BTreeMap::new();
         for (file, content) in self.read_visible_files() {
             let parsed = content
-                .map_err(AgentStepError::Io)
+                .map_err(anyhow::Error::from)
                 .and_then(|bytes| parse_manifest(&bytes, &file, &self.node_name));
             match parsed {
                 Ok(pod) if pods.values().any(|earlier| has_same_name(earlier, &pod)) => {
@@ -98,7 +99,7 @@ impl ManifestDir {
                 Err(error) => {
                     warn!(
                         file = %file.display(),
-                        error = error.to_string(),
+                        error = describe(&error),
                         "static pod ignored, because its manifest is invalid or cannot be read"
                     );
                 }
@@ -126,12 +127,11 @@ impl ManifestDir {
 }
 
 /// Parses a manifest in YAML or JSON, and returns it as a static pod of the node called `node`.
-fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, AgentStepError> {
-    let text = skiff_text::yaml::decode(bytes).map_err(AgentStepError::other)?;
+fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> anyhow::Result<Pod> {
+    let text = skiff_text::yaml::decode(bytes)?;
     let hash = manifest_hash(bytes, file, node);
-    let to_pod = |manifest: Result<Value, skiff_text::yaml::Error>| {
-        build_static_pod(manifest.map_err(AgentStepError::other)?, node, &hash)
-    };
+    let to_pod =
+        |manifest: Result<Value, skiff_text::yaml::Error>| build_static_pod(manifest?, node, &hash);
 
     // First read the YAML as Kubernetes does.
     let manifest =
@@ -146,7 +146,7 @@ fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, AgentSte
     if let Ok(pod) = to_pod(skiff_text::yaml::read_as_1_2(&text)) {
         warn!(
             file = %file.display(),
-            error = error.to_string(),
+            error = describe(&error),
             "the static pod's manifest is valid only when read as YAML 1.2; put text such as yes \
              or 0440 in quotes"
         );
@@ -154,7 +154,7 @@ fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, AgentSte
     }
 
     match find_common_mistake(&text) {
-        Some(mistake) => Err(format!("{error}; {mistake}").into()),
+        Some(mistake) => Err(anyhow!("{error}; {mistake}")),
         None => Err(error),
     }
 }
@@ -196,17 +196,17 @@ fn manifest_hash(bytes: &[u8], file: &Path, node: &str) -> String {
 
 /// Turns a parsed manifest into a static pod. Appends the node's name to the pod's name, fills in
 /// the default values, and validates the result.
-fn build_static_pod(mut pod: Value, node: &str, hash: &str) -> Result<Pod, AgentStepError> {
+fn build_static_pod(mut pod: Value, node: &str, hash: &str) -> anyhow::Result<Pod> {
     if (pod["apiVersion"].as_str(), pod["kind"].as_str()) != (Some("v1"), Some("Pod")) {
-        return Err("the manifest must have `apiVersion: v1` and `kind: Pod`".into());
+        bail!("the manifest must have `apiVersion: v1` and `kind: Pod`");
     }
     let kind = catalogue::find("", "v1", "pods")
-        .ok_or("the API catalogue does not contain the resource `pods`")?;
-    let unknown_fields = kind.decode(&mut pod).map_err(AgentStepError::other)?;
+        .context("the API catalogue does not contain the resource `pods`")?;
+    let unknown_fields = kind.decode(&mut pod)?;
     if let Some(field) = unknown_fields.first() {
-        return Err(format!("unknown field {field:?}").into());
+        bail!("unknown field {field:?}");
     }
-    let name = pod["metadata"]["name"].as_str().ok_or("the manifest has no `metadata.name`")?;
+    let name = pod["metadata"]["name"].as_str().context("the manifest has no `metadata.name`")?;
     pod.put(&["metadata", "name"], json!(format!("{name}-{node}")));
     if pod["metadata"]["namespace"].as_str().is_none_or(str::is_empty) {
         pod.put(&["metadata", "namespace"], "default");
@@ -218,10 +218,10 @@ fn build_static_pod(mut pod: Value, node: &str, hash: &str) -> Result<Pod, Agent
     kind.behaviour.prepare_create(&mut pod);
     let errors = kind.validate_derived(&pod);
     if let Some(error) = errors.first() {
-        return Err(format!("{}: {}", error.field, error.detail).into());
+        bail!("{}: {}", error.field, error.detail);
     }
     pod.put(&["metadata", "uid"], json!(hash));
-    skiff_codec::decode(&pod).map_err(AgentStepError::other)
+    Ok(skiff_codec::decode(&pod)?)
 }
 
 /// Whether the two pods have the same namespace and the same name.

@@ -82,7 +82,7 @@ impl ProbeAction {
         } else if let Some(get) = &probe.http_get {
             match http::Request::of(get, target.host, &target.container, http::Purpose::Probe) {
                 Ok(request) => Self::Http(request),
-                Err(message) => Self::Invalid(message),
+                Err(error) => Self::Invalid(error.to_string()),
             }
         } else if let Some(socket) = &probe.tcp_socket {
             Self::from_tcp_socket(socket, target)

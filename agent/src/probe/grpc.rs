@@ -7,13 +7,13 @@ use std::net::{Shutdown, SocketAddr};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use prost::Message;
 use skiff_api::messages::TIMEOUT;
 use skiff_http::grpc::{Client, Code, Error, MetadataValue, Request};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::http::{MAX_BODY_BYTES, Purpose, dial_error_message};
-use crate::error::AgentStepError;
 
 /// The value of the field `status` in the health check response of a healthy service.
 const SERVING: i32 = 1;
@@ -33,31 +33,29 @@ pub(super) async fn check_health(
     address: SocketAddr,
     service: &str,
     timeout: Duration,
-) -> Result<(), AgentStepError> {
+) -> anyhow::Result<()> {
     let exchange = async {
         let stream = crate::mesh::connect(address).await.map_err(|error| {
             let error = dial_error_message(&address.to_string(), &error);
-            format!("error: failed to connect service at \"{address}\": {error}")
+            anyhow!("error: failed to connect service at \"{address}\": {error}")
         })?;
         let socket = stream.as_fd().try_clone_to_owned()?;
         let _shutdown = ShutdownOnDrop(socket.into());
-        let (sender, task) =
-            skiff_http::connect_http2(stream, |_| {}).await.map_err(AgentStepError::other)?;
+        let (sender, task) = skiff_http::connect_http2(stream, |_| {}).await?;
         let _task = AbortOnDropHandle::new(task);
-        let origin =
-            format!("http://{address}").parse::<http::Uri>().map_err(AgentStepError::other)?;
+        let origin = format!("http://{address}").parse::<http::Uri>()?;
         let client = Client { sender, origin, max_answer_bytes: MAX_BODY_BYTES };
         match is_serving(&client, service).await {
-            Ok(true) => Ok::<_, AgentStepError>(()),
+            Ok(true) => anyhow::Ok(()),
             Ok(false) | Err(Error::Malformed(..)) => {
-                Err("service unhealthy (responded with \"NOT_SERVING\")".into())
+                Err(anyhow!("service unhealthy (responded with \"NOT_SERVING\")"))
             }
-            Err(Error::Broken(cause)) => Err(cause.message().into()),
-            Err(Error::Status(status)) => Err(status_code_message(status.code()).into()),
+            Err(Error::Broken(cause)) => Err(anyhow!("{}", cause.message())),
+            Err(Error::Status(status)) => Err(anyhow!(status_code_message(status.code()))),
         }
     };
     tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
-        Err(format!("{TIMEOUT}: health rpc did not complete within {timeout:?}").into())
+        Err(anyhow!("{TIMEOUT}: health rpc did not complete within {timeout:?}"))
     })
 }
 
@@ -170,7 +168,11 @@ mod tests {
             let (to, server) =
                 start_health_server(&[0, 0, 0, 0, 4, 0x0a, 2, b'd', b'b'], message, status).await;
             let found = check_health(to, "db", Duration::from_secs(5)).await;
-            assert_eq!(found.map_err(String::from), expected.map_err(str::to_owned), "{name}");
+            assert_eq!(
+                found.map_err(|error| error.to_string()),
+                expected.map_err(str::to_owned),
+                "{name}"
+            );
             server.await.unwrap();
         }
     }

@@ -66,6 +66,17 @@ pub struct Answer {
     location: Option<String>,
 }
 
+/// The reason why an `httpGet` action cannot be turned into a request.
+#[derive(Debug, thiserror::Error)]
+pub enum UnknownDestination {
+    /// The action names no host, and the pod has no address.
+    #[error("the pod has no IP address")]
+    NoAddress,
+    /// The action's port is neither a valid number nor the name of one of the container's ports.
+    #[error("the container has no such port")]
+    NoSuchPort,
+}
+
 /// The error for a GET request that received no response.
 #[derive(Debug, thiserror::Error)]
 #[error("Get {url:?}: {cause}")]
@@ -140,12 +151,12 @@ impl Request {
         host: Option<IpAddr>,
         container: &Container,
         purpose: Purpose,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, UnknownDestination> {
         let to = match get.host.as_deref().filter(|host| !host.is_empty()) {
             Some(host) => host.to_owned(),
-            None => host.ok_or("the pod has no IP address")?.to_string(),
+            None => host.ok_or(UnknownDestination::NoAddress)?.to_string(),
         };
-        let port = port_number(&get.port, container).ok_or("the container has no such port")?;
+        let port = port_number(&get.port, container).ok_or(UnknownDestination::NoSuchPort)?;
         let (_, path) = split_url(get.path.as_deref().unwrap_or_default());
         let headers = get.http_headers.iter().flatten();
         let headers = headers.filter(|header| {

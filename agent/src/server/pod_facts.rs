@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use anyhow::{Context as _, bail};
 use axum::Json;
 use axum::extract::{Query, State as Shared};
 use futures::future::join_all;
@@ -18,7 +19,7 @@ use skiff_util::panics::{self, Work};
 use super::SharedBackend;
 use super::backend::BackendError;
 use super::sockets::{self, Sockets};
-use crate::error::AgentStepError;
+use crate::error::describe;
 use crate::images::access::Access;
 use crate::runtime::image_name::canonical;
 use crate::runtime::{Container, State, labels};
@@ -73,7 +74,7 @@ async fn describe_pod_sockets_and_images(
     let (sockets, sockets_error) =
         match listening_sockets_of_pod(pod, find_container(labels::SANDBOX)).await {
             Ok(sockets) => (Some(sockets), String::new()),
-            Err(reason) => (None, reason.to_string()),
+            Err(reason) => (None, describe(&reason)),
         };
     let images = container_specs(pod).filter_map(|spec| {
         let name = text(&spec["name"]);
@@ -94,22 +95,19 @@ async fn describe_pod_sockets_and_images(
 async fn listening_sockets_of_pod(
     pod: &Value,
     sandbox: Option<&Container>,
-) -> Result<Sockets, AgentStepError> {
+) -> anyhow::Result<Sockets> {
     let Some(sandbox @ &Container { state: State::Running { pid, .. }, .. }) = sandbox else {
-        return Err("the pod is not running".into());
+        bail!("the pod is not running");
     };
     let handler = sandbox.label(labels::HANDLER);
     if labels::has_own_network_stack(handler) {
-        return Err(format!("the runtime {handler} hides the pod's sockets from the node").into());
+        bail!("the runtime {handler} hides the pod's sockets from the node");
     }
     let read = panics::spawn_blocking(Work::Request, "a pod's sockets", move || {
         sockets::read_listening_sockets(pid)
     })
-    .await;
-    let read = read.map_err(AgentStepError::other)?;
-    let mut sockets = read.map_err(|error| {
-        AgentStepError::with_context("the node cannot list the pod's sockets".into(), error)
-    })?;
+    .await?;
+    let mut sockets = read.context("the node cannot list the pod's sockets")?;
     sockets.of_node = pod["spec"]["hostNetwork"] == true;
     if conditions::find(conditions::of(&pod["status"]), mesh::CONDITION).is_some() {
         // Leave out the sockets that the mesh proxy opens inside a member pod. They use the mesh's

@@ -55,7 +55,7 @@ pub(super) async fn ensure_nas_directory(
         desired.volume = master.confirm_deletion(&name).await.map_err(forbidden_response)?;
     }
     let done = nas::ensure_nas_directory(data_dir, &desired).await;
-    done.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+    done.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")))
 }
 
 fn forbidden_response(error: std::io::Error) -> ErrorResponse {

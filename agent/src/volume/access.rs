@@ -4,13 +4,13 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, anyhow, bail};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use skiff_api::mount_options::READ_ONLY;
 
 use super::declared::claim_mount_at;
 use super::record::{Ready, Record};
 use super::{hanging, mounts, normalize_mount_path, subpath};
-use crate::error::AgentStepError;
 use crate::runtime::{ContainerSpec, DeviceRequest, Mount, Propagation};
 
 /// The volumes that drivers have set up for a pod, by name.
@@ -25,7 +25,7 @@ impl VolumesSetUpByDrivers {
     pub(crate) async fn check_volumes(
         container: &Container,
         pod_dir: &Path,
-    ) -> Result<Self, AgentStepError> {
+    ) -> anyhow::Result<Self> {
         let records = Record::read_all(pod_dir)?;
         let completed =
             records.into_iter().filter_map(|record| Some((record.volume, record.ready?)));
@@ -36,29 +36,24 @@ impl VolumesSetUpByDrivers {
             let is_device =
                 container.volume_devices.iter().flatten().any(|device| device.name == *name);
             if is_mounted && ready.is_block {
-                return Err(format!(
+                bail!(
                     "volume {name} has volumeMode Block; use volumeDevices instead of \
                      volumeMounts"
-                )
-                .into());
+                );
             }
             if is_device && !ready.is_block {
-                return Err(format!(
+                bail!(
                     "volume {name} has volumeMode Filesystem; use volumeMounts instead of \
                      volumeDevices"
-                )
-                .into());
+                );
             }
             if (is_mounted || is_device) && !ready.is_volume_still_set_up().await {
-                return Err(format!(
-                    "volume {name} has lost its mount, so Skiff sets the volume up again"
-                )
-                .into());
+                bail!("volume {name} has lost its mount, so Skiff sets the volume up again");
             }
             if is_mounted && ready.is_mount {
                 let checked = hanging::check_mount_responds(&ready.path).await;
                 checked.map_err(|error| {
-                    format!("cannot access volume {name}: {error}; check the volume's server")
+                    anyhow!("cannot access volume {name}: {error}; check the volume's server")
                 })?;
             }
         }
@@ -73,7 +68,7 @@ impl VolumesSetUpByDrivers {
         container: &Container,
         pod_dir: &Path,
         spec: &mut ContainerSpec,
-    ) -> Result<(), AgentStepError> {
+    ) -> anyhow::Result<()> {
         let bind_dirs = pod_dir.join("subpaths");
         for (index, mount) in spec.mounts.iter_mut().enumerate() {
             let Some(volume) = volume_shown_by(mount, pod, container, &bind_dirs) else { continue };
@@ -86,10 +81,7 @@ impl VolumesSetUpByDrivers {
             let bind_dir = bind_dirs.join(&volume).join(&container.name);
             let bind_target = bind_dir.join(format!("flags-{index}"));
             let bound = bind_with_flags(mount, &ready.mount_flags, &bind_target).await;
-            bound.map_err(|error| {
-                let step = format!("cannot apply the mount options of volume {volume}");
-                AgentStepError::with_context(step, error)
-            })?;
+            bound.with_context(|| format!("cannot apply the mount options of volume {volume}"))?;
         }
         Ok(())
     }

@@ -12,7 +12,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec, Pod, Volume};
 
 use super::{Lookup, mounts};
-use crate::error::AgentStepError;
 
 /// Sets up and tears down the volumes of one kind of storage. If a call fails, the error becomes an
 /// Event of the pod, and the call is retried.
@@ -30,12 +29,12 @@ pub(crate) trait Driver: Send + Sync {
     /// This call must be safe to repeat. It is repeated after a restart of the agent or the
     /// machine, at the time `renew_at`, and if the mount is lost. If the pod terminates during the
     /// call, the future is dropped.
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError>;
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> anyhow::Result<MountedVolume>;
 
     /// Undoes every `set_up` call that has started, even if the call failed. This must work without
     /// the Pod object. No container uses the volume any more. Afterwards, the caller unmounts and
     /// removes `place.dir`.
-    async fn tear_down(&self, _place: &VolumeLocation) -> Result<(), AgentStepError> {
+    async fn tear_down(&self, _place: &VolumeLocation) -> anyhow::Result<()> {
         Ok(())
     }
 
@@ -45,7 +44,7 @@ pub(crate) trait Driver: Send + Sync {
         &self,
         _place: &VolumeLocation,
         path: &Path,
-    ) -> Result<Option<StorageUsage>, AgentStepError> {
+    ) -> anyhow::Result<Option<StorageUsage>> {
         // For a block device, `statfs` would describe the file system `/dev`, not the volume.
         if super::on_node::is_block_device(path).await? {
             return Ok(None);

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail};
 use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
@@ -34,7 +35,7 @@ use super::ownership::{FsGroupChangePolicy, apply_fs_group_by_policy};
 use super::record::{self, Ready, Record};
 use super::{Lookup, Prepared, VolumeError, Volumes, data_dir_of, marks, mounts};
 use crate::boot::boot_id;
-use crate::error::AgentStepError;
+use crate::error::describe;
 use crate::metrics::operations::record_storage_call;
 use crate::selinux;
 
@@ -150,7 +151,7 @@ impl Drivers {
             }
             Err(error) => {
                 self.next_set_ups.lock().remove(&key);
-                let error = failed(error.to_string());
+                let error = failed(describe(&error));
                 volumes.failed.get_or_insert(error.clone());
                 intact_volume.ok_or(error)
             }
@@ -164,7 +165,7 @@ impl Drivers {
         wanted: WantedVolume<'_>,
         records: &[Record],
         is_intact: bool,
-    ) -> Result<(Prepared, Timestamp), AgentStepError> {
+    ) -> anyhow::Result<(Prepared, Timestamp)> {
         let WantedVolume { pod, volume, pod_dir, lookup } = wanted;
         let claimed = match claim_name_of(pod, volume) {
             Some(claim) => Some(lookup.claimed_volume(&claim, volume.ephemeral.is_some()).await?),
@@ -174,7 +175,7 @@ impl Drivers {
             claimed.as_ref().map_or(VolumeSource::Inline(volume), VolumeSource::Persistent);
         let driver = self
             .find_driver(|driver| driver.handles(source))
-            .ok_or_else(|| unsupported_volume_message(source))?;
+            .with_context(|| unsupported_volume_message(source))?;
         let persistent = claimed.as_ref().and_then(|volume| volume.metadata.name.clone());
         let mut record =
             plan_volume_set_up_record(records, &volume.name, driver.plugin_name(), persistent)?;
@@ -237,7 +238,7 @@ impl Drivers {
 
     /// Tears down the volumes of a pod whose containers have exited. If one volume fails, the other
     /// volumes are still torn down, and the error lists all failures.
-    pub(crate) async fn tear_down(&self, pod_dir: &Path) -> Result<(), AgentStepError> {
+    pub(crate) async fn tear_down(&self, pod_dir: &Path) -> anyhow::Result<()> {
         let pod_uid = record::pod_uid_of(pod_dir);
         self.mark_volumes_outdated(pod_uid);
         self.unlimited_claims.send_modify(|claims| claims.retain(|(pod, _), _| pod != pod_uid));
@@ -252,25 +253,22 @@ impl Drivers {
         for record in Record::read_all(pod_dir)? {
             if let Err(error) = self.tear_down_volume(&record, pod_dir).await {
                 let name = &record.volume;
+                let error = describe(&error);
                 failures
                     .push(format!("UnmountVolume.TearDown failed for volume {name:?} : {error}"));
             }
         }
         if !failures.is_empty() {
-            return Err(failures.join("; ").into());
+            bail!(failures.join("; "));
         }
         mounts::detach_and_remove_tree(&record::kubelet_pod_dir(pod_dir)).await?;
         Ok(skiff_util::files::remove_tree(&record::records_dir(pod_dir))?)
     }
 
-    async fn tear_down_volume(
-        &self,
-        record: &Record,
-        pod_dir: &Path,
-    ) -> Result<(), AgentStepError> {
+    async fn tear_down_volume(&self, record: &Record, pod_dir: &Path) -> anyhow::Result<()> {
         let driver = self.find_driver(|driver| driver.plugin_name() == record.plugin);
         let driver = driver
-            .ok_or_else(|| format!("this agent has no volume driver named {}", record.plugin))?;
+            .with_context(|| format!("this agent has no volume driver named {}", record.plugin))?;
         let place = record.volume_location(pod_dir);
         record_storage_call("volume_unmount", driver.plugin_name(), driver.tear_down(&place))
             .await?;
@@ -352,7 +350,7 @@ fn plan_volume_set_up_record(
     volume: &str,
     plugin: &str,
     persistent: Option<String>,
-) -> Result<Record, AgentStepError> {
+) -> anyhow::Result<Record> {
     let new_record =
         Record { volume: volume.into(), plugin: plugin.into(), persistent, ready: None };
     let directory_name =
@@ -364,38 +362,33 @@ fn plan_volume_set_up_record(
     };
     if records.iter().any(collides) {
         let name = directory_name(&new_record);
-        return Err(format!(
+        bail!(
             "the pod has both a PersistentVolume and an inline volume named {name}; rename \
              the inline volume"
-        )
-        .into());
+        );
     }
     match records.iter().find(|known| known.volume == volume) {
         None => Ok(new_record),
         Some(known) if known.plugin == plugin && known.persistent == new_record.persistent => {
             Ok(known.clone())
         }
-        Some(_) => {
-            Err("the claim is now bound to a different volume than at the previous set-up of \
+        Some(_) => Err(anyhow!(
+            "the claim is now bound to a different volume than at the previous set-up of \
                  this pod's volumes; delete the pod"
-                .into())
-        }
+        )),
     }
 }
 
 /// Checks that the driver has really provided the mount or the block device. If a container used a
 /// mount point without a mount, it would write to the node's disk.
-async fn verify_driver_result(ready: &Ready, before: Option<&Ready>) -> Result<(), AgentStepError> {
+async fn verify_driver_result(ready: &Ready, before: Option<&Ready>) -> anyhow::Result<()> {
     let path = ready.path.display();
     let was_mount = before.is_some_and(|before| before.is_mount && before.path == ready.path);
     if was_mount && !ready.is_mount {
-        return Err(format!("{path} is not mounted any more; mount it, or delete the pod").into());
+        bail!("{path} is not mounted any more; mount it, or delete the pod");
     }
     if ready.is_block && !is_block_device(&ready.path).await.unwrap_or(false) {
-        return Err(format!(
-            "the {DRIVER} has put no block device at {path}; see the driver's log"
-        )
-        .into());
+        bail!("the {DRIVER} has put no block device at {path}; see the driver's log");
     }
     Ok(())
 }
@@ -407,7 +400,7 @@ async fn apply_fs_group_and_labels(
     mounted: &MountedVolume,
     read_only: bool,
     persistent: Option<String>,
-) -> Result<(), AgentStepError> {
+) -> anyhow::Result<()> {
     let WantedVolume { pod, volume, pod_dir, lookup } = wanted;
     let group = spec(pod).security_context.as_ref().and_then(|context| context.fs_group);
     let is_persistent = persistent.is_some();

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
+use anyhow::{Context as _, anyhow};
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skiff_api::pod::{memory_limit, parse_quantity, spec};
 
 use super::mounts;
-use crate::error::AgentStepError;
 
 /// The storage medium of an `emptyDir` volume, with its size limit or page size.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(super) fn resolve_medium(
     pod: &Pod,
     source: &EmptyDirVolumeSource,
     allocatable: &BTreeMap<String, Quantity>,
-) -> Result<Medium, AgentStepError> {
+) -> anyhow::Result<Medium> {
     let bytes = |quantity: Option<&Quantity>| {
         quantity.and_then(parse_quantity).map(|size| size.bytes()).filter(|size| *size > 0)
     };
@@ -52,16 +52,16 @@ pub(super) fn resolve_medium(
                 let size = page.strip_prefix('-').map(|size| Quantity(size.into()));
                 bytes(size.as_ref())
                     .map(Medium::HugePages)
-                    .ok_or(format!("unknown storage medium {other:?}").into())
+                    .with_context(|| format!("unknown storage medium {other:?}"))
             }
-            None => Err(format!("unknown storage medium {other:?}").into()),
+            None => Err(anyhow!("unknown storage medium {other:?}")),
         },
     }
 }
 
 /// Returns the size in bytes of the huge pages that the pod's containers request. Fails unless they
 /// request exactly one page size.
-fn requested_huge_page_size(pod: &Pod) -> Result<i64, AgentStepError> {
+fn requested_huge_page_size(pod: &Pod) -> anyhow::Result<i64> {
     let spec = spec(pod);
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let requests =
@@ -75,8 +75,8 @@ fn requested_huge_page_size(pod: &Pod) -> Result<i64, AgentStepError> {
     sizes.dedup();
     match sizes[..] {
         [size] => Ok(size),
-        [] => Err("medium HugePages needs a container that requests huge pages".into()),
-        _ => Err("medium HugePages can't be used with requests of multiple page sizes".into()),
+        [] => Err(anyhow!("medium HugePages needs a container that requests huge pages")),
+        _ => Err(anyhow!("medium HugePages can't be used with requests of multiple page sizes")),
     }
 }
 

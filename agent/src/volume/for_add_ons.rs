@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use anyhow::Context as _;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use tracing::warn;
@@ -19,7 +20,6 @@ use super::mounts::{
     run_with_hang_timeout, unmount,
 };
 use super::subpath;
-use crate::error::AgentStepError;
 use crate::layout::Layout;
 use crate::runtime::{Mount, Propagation};
 
@@ -148,15 +148,12 @@ pub(crate) async fn prepare_shared_mounts_and_log_access(
     mounts: &mut Vec<Mount>,
     pod_dir: &Path,
     logs_dir: Option<PathBuf>,
-) -> Result<(), AgentStepError> {
+) -> anyhow::Result<()> {
     for Mount { source, propagation, .. } in mounts.iter() {
         if *propagation != Propagation::Private {
             let shared =
                 run_with_hang_timeout(Path::new(source), RESPONSE_TIMEOUT, make_mount_shared).await;
-            shared.map_err(|error| {
-                let step = format!("mountPropagation needs {source} on a shared mount");
-                AgentStepError::with_context(step, error)
-            })?;
+            shared.with_context(|| format!("mountPropagation needs {source} on a shared mount"))?;
         }
     }
     let log_dir = Layout::of(super::data_dir_of(pod_dir)).log_dir();
@@ -178,7 +175,7 @@ pub(crate) async fn prepare_shared_mounts_and_log_access(
 /// Mounts the runtime's log directory read-only in the pod's directory, and returns the mount
 /// point. The mounts inside the log directory are left out, because Docker would keep them
 /// writable. They are the `/dev/shm` of other containers.
-async fn bind_runtime_logs(logs_dir: PathBuf, pod_dir: &Path) -> Result<PathBuf, AgentStepError> {
+async fn bind_runtime_logs(logs_dir: PathBuf, pod_dir: &Path) -> anyhow::Result<PathBuf> {
     // No volume has a dot in its name.
     let target = pod_dir.join("subpaths/runtime.logs");
     let step = format!("cannot mount the log directory {}", logs_dir.display());
@@ -187,7 +184,7 @@ async fn bind_runtime_logs(logs_dir: PathBuf, pod_dir: &Path) -> Result<PathBuf,
         make_mounts_read_only(target)
     };
     let bound = run_with_hang_timeout(&target, RESPONSE_TIMEOUT, bind).await;
-    bound.map_err(|error| AgentStepError::with_context(step, error))?;
+    bound.context(step)?;
     Ok(target)
 }
 

@@ -54,6 +54,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -70,7 +71,7 @@ use skiff_api::pod::{all_containers, spec};
 use skiff_api::reasons;
 
 use crate::env::Sources;
-use crate::error::AgentStepError;
+use crate::error::describe;
 use crate::runtime::Tar;
 
 pub(crate) use access::VolumesSetUpByDrivers;
@@ -125,14 +126,14 @@ impl VolumeError {
 pub trait Lookup: Send + Sync {
     /// Reads a ConfigMap in the pod's namespace. Returns `Ok(None)` if the ConfigMap does not
     /// exist.
-    async fn config_map(&self, name: &str) -> Result<Option<Arc<ConfigMap>>, String>;
+    async fn config_map(&self, name: &str) -> anyhow::Result<Option<Arc<ConfigMap>>>;
     /// Reads a Secret in the pod's namespace. Returns `Ok(None)` if the Secret does not exist.
-    async fn secret(&self, name: &str) -> Result<Option<Arc<Secret>>, String>;
+    async fn secret(&self, name: &str) -> anyhow::Result<Option<Arc<Secret>>>;
     /// Returns a token for the pod's service account, and the time at which to renew the token.
-    async fn token(&self, projection: &ServiceAccountTokenProjection) -> Result<Token, String>;
+    async fn token(&self, projection: &ServiceAccountTokenProjection) -> anyhow::Result<Token>;
     /// Returns the PersistentVolume that a claim is bound to. If `owned` is true, the pod must be
     /// the owner of the claim.
-    async fn claimed_volume(&self, claim: &str, owned: bool) -> Result<PersistentVolume, String>;
+    async fn claimed_volume(&self, claim: &str, owned: bool) -> anyhow::Result<PersistentVolume>;
     /// Returns the image as a tar archive. Pulls the image first if its pull policy requires that.
     async fn image(&self, source: &ImageVolumeSource) -> Result<Tar, NoImage>;
     /// Returns the directories of all pods on this node that have not finished yet.
@@ -140,7 +141,7 @@ pub trait Lookup: Send + Sync {
         Vec::new()
     }
     /// Returns whether the files of volumes need SELinux labels on this node.
-    async fn needs_labels(&self) -> Result<bool, String> {
+    async fn needs_labels(&self) -> anyhow::Result<bool> {
         Ok(false)
     }
     /// Returns whether the PersistentVolume dates from Skiff 0.1.0. See [`skiff_api::upgrade`].
@@ -304,9 +305,9 @@ async fn prepare_volume_without_driver(
     volumes: &mut Volumes,
 ) -> Result<Prepared, VolumeError> {
     let WantedVolume { volume, pod_dir, lookup, .. } = wanted;
-    let failed = |error: AgentStepError| VolumeError::Mount {
+    let failed = |error: anyhow::Error| VolumeError::Mount {
         volume: volume.name.clone(),
-        message: error.into(),
+        message: describe(&error),
     };
     if let Some(source) = &volume.image {
         let path = match image::find_unpacked_volume(pod_dir, &volume.name) {
@@ -327,7 +328,7 @@ async fn prepare_non_image_volume(
     wanted: WantedVolume<'_>,
     sources: &Sources,
     volumes: &mut Volumes,
-) -> Result<Prepared, AgentStepError> {
+) -> anyhow::Result<Prepared> {
     let WantedVolume { pod, volume, pod_dir, lookup } = wanted;
     let fs_group = spec(pod).security_context.as_ref().and_then(|context| context.fs_group);
     let dir = volume_path(pod_dir, &volume.name);
@@ -357,8 +358,9 @@ async fn prepare_non_image_volume(
         if atomic::has_complete_set_of_files(&dir) { LOOKUP_TIMEOUT } else { Duration::MAX };
     let gathered =
         tokio::time::timeout(timeout, payload::collect_payload(pod, volume, sources, lookup)).await;
-    let content = gathered.map_err(|_| "the API server did not respond in time")??;
-    let content = content.ok_or_else(|| format!("this kind of volume is {UNSUPPORTED_VOLUME}"))?;
+    let content = gathered.map_err(|_| anyhow!("the API server did not respond in time"))??;
+    let content =
+        content.with_context(|| format!("this kind of volume is {UNSUPPORTED_VOLUME}"))?;
     if let Some(renew_at) = content.renew_at {
         volumes.schedule_refresh_no_later_than(renew_at);
     }

@@ -7,12 +7,12 @@ use std::net::Ipv6Addr;
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::NFSVolumeSource;
 
 use super::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
 use super::{hanging, mounts};
-use crate::error::AgentStepError;
 
 /// The timeout for one mount attempt. Without it, the kernel would wait three minutes for a server
 /// that does not respond.
@@ -59,9 +59,10 @@ impl Driver for NfsDriver {
         nfs_source_of(source).is_some()
     }
 
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> anyhow::Result<MountedVolume> {
         let export = nfs_source_of(request.source).filter(|_| !request.source.is_block());
-        let export = export.ok_or("NFS cannot provide block devices; use volumeMode Filesystem")?;
+        let export =
+            export.context("NFS cannot provide block devices; use volumeMode Filesystem")?;
         let read_only = request.read_only || export.read_only == Some(true);
         let mut options = request.source.mount_options();
         options.extend(read_only.then(|| "ro".to_owned()));
@@ -77,14 +78,14 @@ pub(crate) async fn mount_export(
     path: &str,
     options: &[String],
     target: &Path,
-) -> Result<(), AgentStepError> {
+) -> anyhow::Result<()> {
     let source = format_mount_source(server, path);
     ensure_nfs_mount(&source, &mount_helper_options(options), target).await.map_err(|error| {
         let message = error.to_string();
         let known_error =
             ADVICE_BY_ERROR_PHRASE.iter().find(|(phrase, _)| message.contains(phrase));
         let advice = known_error.map_or(UNREACHABLE_SERVER_ADVICE, |&(_, advice)| advice);
-        format!("cannot mount {source}: {message}; {advice}").into()
+        anyhow!("cannot mount {source}: {message}; {advice}")
     })
 }
 

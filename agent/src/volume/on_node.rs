@@ -6,13 +6,13 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use async_trait::async_trait;
 use skiff_api::mount_options;
 
 use super::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
 use super::mounts::{self, RESPONSE_TIMEOUT, run_on_host, run_with_hang_timeout};
 use super::{Lookup, persistent};
-use crate::error::AgentStepError;
 
 /// The timeout for slow work on a disk, such as creating a file system or replaying its journal.
 const DISK_OPERATION_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -30,7 +30,7 @@ impl Driver for NodeLocalDriver {
         source.spec().is_some_and(|spec| spec.local.is_some() || spec.host_path.is_some())
     }
 
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> anyhow::Result<MountedVolume> {
         if let Some(local) = request.source.spec().and_then(|spec| spec.local.as_ref())
             && is_block_device(Path::new(&local.path)).await?
         {
@@ -54,20 +54,17 @@ impl Driver for NodeLocalDriver {
         let volume = match request.source {
             VolumeSource::Persistent(volume) if !request.source.is_block() => volume,
             _ => {
-                return Err(
-                    "volumeMode is Block, but local.path is not a block device on this node".into(),
-                );
+                bail!("volumeMode is Block, but local.path is not a block device on this node");
             }
         };
         if let Some(option) =
             mount_options::unsupported_for_directory(&request.source.mount_options())
         {
-            return Err(format!(
+            bail!(
                 "the mount option {option:?} cannot be applied, because the volume is a directory; \
                  remove the option from PersistentVolume {}",
                 request.place.name
-            )
-            .into());
+            );
         }
         let source =
             persistent::locate_on_node(volume, &persistent::volumes_dir(request.data_dir))?;
@@ -107,7 +104,7 @@ async fn mount_disk(
     request: &SetUpRequest<'_>,
     device: &str,
     kind: Option<&str>,
-) -> Result<(), AgentStepError> {
+) -> anyhow::Result<()> {
     // Without this lock, two pods could both see a blank disk, and both would format it.
     static FORMATTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let target = &request.place.dir;
@@ -151,18 +148,17 @@ async fn check_formatting_is_allowed(
     source: VolumeSource<'_>,
     lookup: &dyn Lookup,
     device: &str,
-) -> Result<(), AgentStepError> {
+) -> anyhow::Result<()> {
     let VolumeSource::Persistent(volume) = source else { return Ok(()) };
     if !lookup.is_inherited(volume).await? {
         return Ok(());
     }
     let name = volume.metadata.name.as_deref().unwrap_or_default();
-    Err(format!(
+    Err(anyhow!(
         "the disk {device} has no file system, and Skiff does not format it, because \
          PersistentVolume {name} dates from Skiff 0.1.0, which does not format disks; if you need \
          no data from the disk, create a file system on it yourself"
-    )
-    .into())
+    ))
 }
 
 #[cfg(test)]
@@ -184,16 +180,16 @@ mod tests {
 
     #[async_trait]
     impl Lookup for Cluster {
-        async fn config_map(&self, _: &str) -> Result<Option<Arc<ConfigMap>>, String> {
+        async fn config_map(&self, _: &str) -> anyhow::Result<Option<Arc<ConfigMap>>> {
             unreachable!()
         }
-        async fn secret(&self, _: &str) -> Result<Option<Arc<Secret>>, String> {
+        async fn secret(&self, _: &str) -> anyhow::Result<Option<Arc<Secret>>> {
             unreachable!()
         }
-        async fn token(&self, _: &ServiceAccountTokenProjection) -> Result<Token, String> {
+        async fn token(&self, _: &ServiceAccountTokenProjection) -> anyhow::Result<Token> {
             unreachable!()
         }
-        async fn claimed_volume(&self, _: &str, _: bool) -> Result<PersistentVolume, String> {
+        async fn claimed_volume(&self, _: &str, _: bool) -> anyhow::Result<PersistentVolume> {
             unreachable!()
         }
         async fn image(&self, _: &ImageVolumeSource) -> Result<Tar, NoImage> {

@@ -12,6 +12,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::bail;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use skiff_api::messages::CLAIM_IS_FULL;
@@ -20,7 +21,6 @@ use skiff_api::pod::all_containers;
 
 use super::driver::UnlimitedClaim;
 use super::mounts::run_with_hang_timeout;
-use crate::error::AgentStepError;
 use crate::tree_size::TreeSize;
 
 /// The time that the set-up of a volume waits for a measurement.
@@ -50,7 +50,7 @@ impl ClaimSizes {
         pod: &Pod,
         volume: &str,
         claim: &UnlimitedClaim,
-    ) -> Result<(), AgentStepError> {
+    ) -> anyhow::Result<()> {
         let owners = pod.metadata.owner_references.as_deref().unwrap_or_default();
         if controller_of(owners).is_none() || !can_write(pod, volume) {
             return Ok(());
@@ -60,13 +60,12 @@ impl ClaimSizes {
         };
         let used_bytes = measure_claim(&claim.path, SET_UP_TIMEOUT).await?;
         if is_overfilled(used_bytes, smallest_bytes, claim.capacity_bytes) {
-            return Err(format!(
+            bail!(
                 "the claim {:?} {CLAIM_IS_FULL}, so no Deployment, Job or other workload may write \
                  to it; delete files with a pod that you create directly, or request more storage \
                  in the claim",
                 claim.name
-            )
-            .into());
+            );
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{anyhow, bail};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ConfigMap, Container, DownwardAPIVolumeFile, KeyToPath, Pod, Secret, Volume, VolumeProjection,
@@ -11,7 +12,6 @@ use skiff_api::pod::spec;
 
 use super::Lookup;
 use crate::env::{Sources, field_value, resource_value};
-use crate::error::AgentStepError;
 
 /// The files of a volume, by their path in the volume.
 pub type Files = BTreeMap<String, FileContent>;
@@ -63,7 +63,7 @@ pub(super) async fn collect_payload(
     volume: &Volume,
     sources: &Sources,
     lookup: &dyn Lookup,
-) -> Result<Option<Payload>, AgentStepError> {
+) -> anyhow::Result<Option<Payload>> {
     let mut payload = Payload::default();
     if let Some(source) = &volume.config_map {
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
@@ -114,7 +114,7 @@ async fn add_projection_files(
     sources: &Sources,
     lookup: &dyn Lookup,
     payload: &mut Payload,
-) -> Result<(), AgentStepError> {
+) -> anyhow::Result<()> {
     if let Some(source) = &projection.config_map {
         let map = lookup.config_map(&source.name).await?;
         let object = ObjectForErrors { kind: "configmap", pod, name: &source.name };
@@ -185,11 +185,11 @@ fn add_files_for_keys(
     optional: Option<bool>,
     object: &ObjectForErrors<'_>,
     files: &mut Files,
-) -> Result<(), AgentStepError> {
+) -> anyhow::Result<()> {
     let is_optional = optional == Some(true);
     let ObjectForErrors { kind, pod, name } = object;
     let Some(data) = data else {
-        return if is_optional { Ok(()) } else { Err(messages::not_found(kind, name).into()) };
+        return if is_optional { Ok(()) } else { Err(anyhow!(messages::not_found(kind, name))) };
     };
     let Some(items) = items.filter(|items| !items.is_empty()) else {
         let mode = file_mode_or_default(None, default_mode);
@@ -204,9 +204,7 @@ fn add_files_for_keys(
             );
         } else if !is_optional {
             let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-            return Err(
-                format!("{NO_KEY_FOR_VOLUME} {kind} key: {key} in {namespace}/{name}").into()
-            );
+            bail!("{NO_KEY_FOR_VOLUME} {kind} key: {key} in {namespace}/{name}");
         }
     }
     Ok(())
@@ -218,16 +216,16 @@ fn add_downward_api_files(
     default_mode: i32,
     sources: &Sources,
     files: &mut Files,
-) -> Result<(), AgentStepError> {
+) -> anyhow::Result<()> {
     let empty_container = Container::default();
     for item in items.unwrap_or_default() {
         let content = if let Some(field) = &item.field_ref {
-            field_value(pod, field, sources).map_err(|error| error.0)?
+            field_value(pod, field, sources)?
         } else if let Some(resource) = &item.resource_field_ref {
             // Validation requires a `containerName` in a volume's `resourceFieldRef`, so this
             // container is only a placeholder.
             let first = spec(pod).containers.first().unwrap_or(&empty_container);
-            resource_value(pod, first, resource, &sources.allocatable).map_err(|error| error.0)?
+            resource_value(pod, first, resource, &sources.allocatable)?
         } else {
             String::new()
         };
@@ -291,18 +289,18 @@ mod tests {
 
     #[async_trait::async_trait]
     impl Lookup for FakeLookup {
-        async fn config_map(&self, name: &str) -> Result<Option<Arc<ConfigMap>>, String> {
+        async fn config_map(&self, name: &str) -> anyhow::Result<Option<Arc<ConfigMap>>> {
             let map = json!({"data": {"a": "1", "b": "2"}, "binaryData": {"c": "AA=="}});
             Ok((name == "conf").then(|| Arc::new(from_json(map))))
         }
-        async fn secret(&self, name: &str) -> Result<Option<Arc<Secret>>, String> {
+        async fn secret(&self, name: &str) -> anyhow::Result<Option<Arc<Secret>>> {
             Ok((name == "creds").then(|| Arc::new(from_json(json!({"data": {"k": "dg=="}})))))
         }
-        async fn token(&self, _: &ServiceAccountTokenProjection) -> Result<Token, String> {
+        async fn token(&self, _: &ServiceAccountTokenProjection) -> anyhow::Result<Token> {
             Ok(Token { token: "tok".into(), renew_at: Timestamp::UNIX_EPOCH })
         }
-        async fn claimed_volume(&self, claim: &str, _: bool) -> Result<PersistentVolume, String> {
-            Err(format!("persistentvolumeclaim \"{claim}\" not found"))
+        async fn claimed_volume(&self, claim: &str, _: bool) -> anyhow::Result<PersistentVolume> {
+            Err(anyhow!("persistentvolumeclaim \"{claim}\" not found"))
         }
         async fn image(&self, _: &ImageVolumeSource) -> Result<Tar, NoImage> {
             Err(NoImage { reason: "ErrImagePull", message: "no registry".into() })
@@ -342,7 +340,7 @@ mod tests {
             volume["name"] = json!("v");
             let volume: Volume = from_json(volume);
             let collected = collect_payload(&pod, &volume, &Sources::default(), &FakeLookup).await;
-            let collected = collected.map_err(String::from).map(|payload| {
+            let collected = collected.map_err(|error| error.to_string()).map(|payload| {
                 let files = payload.unwrap().files.into_iter();
                 files
                     .map(|(path, file)| (path, String::from_utf8(file.content).unwrap(), file.mode))

@@ -9,6 +9,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, anyhow, bail};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skiff_api::messages::{DOES_NOT_EXIST, UNSUPPORTED_VOLUME};
@@ -18,7 +19,6 @@ use skiff_api::volume::{CLAIM_PROTECTION, LOCAL_PROVISIONER, PROVISIONED_BY, siz
 use super::local::StoredVolume;
 use super::mounts::{RESPONSE_TIMEOUT, run_with_hang_timeout};
 use super::{host_path, run_blocking};
-use crate::error::AgentStepError;
 use crate::layout::Layout;
 use crate::layout::lab_disk::LabDisk;
 
@@ -144,10 +144,10 @@ pub(crate) fn stranded_files_error(
 pub(super) fn locate_on_node(
     volume: &PersistentVolume,
     volumes_dir: &Path,
-) -> Result<NodeVolumeSource, AgentStepError> {
-    let spec = volume.spec.as_ref().ok_or("the volume has no spec")?;
+) -> anyhow::Result<NodeVolumeSource> {
+    let spec = volume.spec.as_ref().context("the volume has no spec")?;
     if spec.volume_mode.as_deref() == Some("Block") {
-        return Err(format!("block devices are {UNSUPPORTED_VOLUME}").into());
+        bail!("block devices are {UNSUPPORTED_VOLUME}");
     }
     let provisioner = volume
         .metadata
@@ -158,7 +158,7 @@ pub(super) fn locate_on_node(
         let path = UserPath::new(&host.path, volumes_dir);
         return Ok(NodeVolumeSource::HostPath(path, host.type_.clone()));
     }
-    let local = spec.local.as_ref().ok_or("the claim's volume is not a local directory")?;
+    let local = spec.local.as_ref().context("the claim's volume is not a local directory")?;
     if provisioner.map(String::as_str) != Some(LOCAL_PROVISIONER) {
         return Ok(NodeVolumeSource::Local(UserPath::new(&local.path, volumes_dir)));
     }
@@ -168,10 +168,9 @@ pub(super) fn locate_on_node(
     } else {
         let path = &local.path;
         let expected_dir = volumes_dir.display();
-        Err(format!(
+        Err(anyhow!(
             "the volume's path is {path}, but this node keeps its volumes in {expected_dir}"
-        )
-        .into())
+        ))
     }
 }
 

@@ -21,6 +21,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use parking_lot::Mutex;
@@ -38,7 +39,6 @@ use state::{ContainerDeviceRequest, State};
 use super::allocate::{Short, requested_device_counts};
 use super::{Devices, Offers};
 use crate::config::Config;
-use crate::error::AgentStepError;
 
 /// A container cannot start while its device plug-in is restarting, or while a terminating pod
 /// still has its devices. The agent waits this long for such a situation to end, and then reports
@@ -130,7 +130,7 @@ impl DevicePlugins {
     async fn prepare_devices(
         &self,
         request: &ContainerDeviceRequest<'_>,
-    ) -> Result<Access, AgentStepError> {
+    ) -> anyhow::Result<Access> {
         let known = self.state.borrow().assignment(request).cloned();
         // Device paths and CDI names may change at a reboot. So reuse an assignment only if it was
         // made since the last boot, and otherwise call the plug-in again.
@@ -149,14 +149,14 @@ impl DevicePlugins {
     async fn allocate_devices_from_plugin(
         &self,
         request: &ContainerDeviceRequest<'_>,
-    ) -> Result<state::Assignment, AgentStepError> {
+    ) -> anyhow::Result<state::Assignment> {
         let ready = |state: &State| {
             state.device_candidates(request).and_then(|_| state.connected_plugin(request))
         };
         let plugin: Arc<Connection> = self.wait_for_state(ready).await?;
         let lock = timeout(CALL_TIMEOUT, plugin.allocation_lock.lock()).await;
         let _allocation_guard =
-            lock.map_err(|_| "the device plug-in is busy with other containers")?;
+            lock.map_err(|_| anyhow!("the device plug-in is busy with other containers"))?;
 
         // Choose and reserve the devices.
         let choice = self.state.borrow().device_candidates(request)?;
@@ -174,7 +174,7 @@ impl DevicePlugins {
         let lists = DeviceIdsPerContainer { containers: vec![DeviceIds { ids: ids.clone() }] };
         let response: AllocateResponse = plugin.call(messages::ALLOCATE, lists).await?;
         let access = response.containers.into_iter().next();
-        let mut access = access.ok_or("the device plug-in's response to Allocate is empty")?;
+        let mut access = access.context("the device plug-in's response to Allocate is empty")?;
         access.translate_host_paths(&crate::layout::Layout::of(&self.data_dir));
         let assignment = state::Assignment { ids, access, boot_id: Some(self.boot_id.clone()) };
         self.state.send_modify(|state| state.assign(request, assignment.clone()));
@@ -185,14 +185,14 @@ impl DevicePlugins {
     /// when `get` succeeds or [`STATE_TIMEOUT`] has passed. Returns the latest result of `get`.
     async fn wait_for_state<T>(
         &self,
-        get: impl Fn(&State) -> Result<T, AgentStepError>,
-    ) -> Result<T, AgentStepError> {
+        get: impl Fn(&State) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
         let mut state_rx = self.state.subscribe();
         drop(timeout(STATE_TIMEOUT, state_rx.wait_for(|state| get(state).is_ok())).await);
         get(&self.state.borrow())
     }
 
-    async fn save_device_assignments(&self) -> Result<(), AgentStepError> {
+    async fn save_device_assignments(&self) -> anyhow::Result<()> {
         let file = self.file.clone();
         let state_rx = self.state.subscribe();
         let saved = panics::spawn_blocking(Work::Pod, "device assignments", move || {
@@ -204,11 +204,9 @@ impl DevicePlugins {
                 file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
                 skiff_util::files::ensure(&file, &text, skiff_util::files::Access::Private)
             };
-            write().map_err(|error| {
-                AgentStepError::with_context(format!("cannot write {}", file.display()), error)
-            })
+            write().with_context(|| format!("cannot write {}", file.display()))
         });
-        saved.await.map_err(AgentStepError::other)?
+        saved.await?
     }
 }
 
@@ -218,7 +216,7 @@ impl Devices {
         &self,
         pod: &Pod,
         container: &Container,
-    ) -> Result<Access, AgentStepError> {
+    ) -> anyhow::Result<Access> {
         let mut combined = Access::default();
         for (resource, count) in requested_device_counts(container).collect::<Vec<_>>() {
             let holders = self.built_in_devices_by_pod(&resource);
@@ -236,9 +234,7 @@ impl Devices {
                 built_in,
             };
             let granted = self.plugins.prepare_devices(&request).await;
-            combined.merge(granted.map_err(|error| {
-                AgentStepError::with_context(format!("cannot get {resource}"), error)
-            })?);
+            combined.merge(granted.with_context(|| format!("cannot get {resource}"))?);
         }
         Ok(combined)
     }

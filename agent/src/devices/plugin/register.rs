@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use async_trait::async_trait;
 use futures::{FutureExt, StreamExt};
 use prost::Message;
@@ -25,7 +26,7 @@ use tracing::{info, warn};
 use super::DevicePlugins;
 use super::messages::{self, DeviceList, DevicePluginOptions, RegisterRequest, VERSION};
 use super::state::Resource;
-use crate::error::AgentStepError;
+use crate::error::describe;
 use crate::layout::Layout;
 use crate::plugins::{Plugin, PluginHandler, grpc};
 
@@ -46,19 +47,14 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) async fn call<Q, A>(
-        &self,
-        method: &'static str,
-        request: Q,
-    ) -> Result<A, AgentStepError>
+    pub(super) async fn call<Q, A>(&self, method: &'static str, request: Q) -> anyhow::Result<A>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
         grpc::call(&self.socket, method, request, CALL_TIMEOUT).await.map_err(|status| {
             let name = method.rsplit('/').next().unwrap_or(method);
-            format!("{name} failed: {}; see the device plug-in's log", grpc::format_status(&status))
-                .into()
+            anyhow!("{name} failed: {}; see the device plug-in's log", grpc::format_status(&status))
         })
     }
 }
@@ -100,7 +96,7 @@ impl DevicePlugins {
             let connect = async move {
                 let resource = request.resource_name;
                 plugins.connect(&resource, socket, &[request.version]).await.map_err(|error| {
-                    let error = error.to_string();
+                    let error = describe(&error);
                     warn!(resource, error, "cannot register the device plug-in");
                     Status::unknown(error)
                 })
@@ -116,18 +112,12 @@ impl DevicePlugins {
         name: &str,
         socket: PathBuf,
         versions: &[String],
-    ) -> Result<(), AgentStepError> {
+    ) -> anyhow::Result<()> {
         if !versions.iter().any(|version| version == VERSION) {
-            return Err(format!(
-                "the plug-in's API versions {versions:?} are not supported; use {VERSION}"
-            )
-            .into());
+            bail!("the plug-in's API versions {versions:?} are not supported; use {VERSION}");
         }
         if !is_extended_resource_name(name) {
-            return Err(format!(
-                "{name:?} is not the name of an extended resource, such as example.com/device"
-            )
-            .into());
+            bail!("{name:?} is not the name of an extended resource, such as example.com/device");
         }
         let begun = Instant::now();
         let options = loop {
@@ -144,7 +134,7 @@ impl DevicePlugins {
                     if status.code() == Code::Unavailable && begun.elapsed() < CONNECT_TIMEOUT => {}
                 Err(status) => {
                     let cause = grpc::format_status(&status);
-                    return Err(format!("GetDevicePluginOptions failed: {cause}").into());
+                    bail!("GetDevicePluginOptions failed: {cause}");
                 }
             }
             sleep(CONNECT_RETRY_DELAY).await;
@@ -238,7 +228,7 @@ impl DevicePlugins {
 
 #[async_trait]
 impl PluginHandler for DevicePlugins {
-    async fn register(&self, plugin: &Plugin) -> Result<(), AgentStepError> {
+    async fn register(&self, plugin: &Plugin) -> anyhow::Result<()> {
         let socket = Layout::of(&self.data_dir).on_host(&plugin.endpoint);
         self.connect(&plugin.name, socket, &plugin.versions).await
     }

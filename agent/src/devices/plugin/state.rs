@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, bail};
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 use skiff_api::pod::{is_sidecar, is_terminal, requests, spec, uid};
@@ -12,7 +13,6 @@ use tokio::time::Instant;
 use super::messages::{Access, Device, DeviceCandidates, HEALTHY};
 use super::register::Connection;
 use crate::devices::Short;
-use crate::error::AgentStepError;
 
 /// A disconnected plug-in's devices still count in the node's capacity for this long, as in the
 /// kubelet.
@@ -141,14 +141,13 @@ impl State {
     pub(super) fn connected_plugin(
         &self,
         request: &ContainerDeviceRequest<'_>,
-    ) -> Result<Arc<Connection>, AgentStepError> {
+    ) -> anyhow::Result<Arc<Connection>> {
         let plugin =
             self.resources.get(request.resource).and_then(|resource| resource.plugin.clone());
-        plugin.ok_or_else(|| {
+        plugin.context(
             "no device plug-in is registered for this resource; check the plug-in's pod on this \
-             node"
-                .into()
-        })
+             node",
+        )
     }
 
     pub(super) fn needs_pre_start(&self, request: &ContainerDeviceRequest<'_>) -> bool {
@@ -167,17 +166,16 @@ impl State {
     pub(super) fn device_candidates(
         &self,
         request: &ContainerDeviceRequest<'_>,
-    ) -> Result<DeviceCandidates, AgentStepError> {
+    ) -> anyhow::Result<DeviceCandidates> {
         self.connected_plugin(request)?;
         let resource = &self.resources[request.resource];
         let mut free = resource.healthy.clone();
         for gpu in &request.built_in {
             if !resource.healthy.iter().any(|id| is_same_gpu(gpu, id)) {
-                return Err(format!(
+                bail!(
                     "a pod got the GPU {gpu} before the device plug-in registered, and the \
                      plug-in uses another name for this GPU; delete that pod"
-                )
-                .into());
+                );
             }
             free.retain(|id| !is_same_gpu(gpu, id));
         }
@@ -197,11 +195,10 @@ impl State {
         let count = request.count;
         let free_count = free.len();
         if free_count < count {
-            return Err(format!(
+            bail!(
                 "{free_count} devices are healthy and free, but the container needs {count}; \
                  see the device plug-in's log to find out whether devices are unhealthy"
-            )
-            .into());
+            );
         }
         let available = free.iter().cloned().collect();
         let must_include = reusable.iter().filter_map(|id| free.take(id)).take(count).collect();
@@ -215,7 +212,7 @@ impl State {
         &mut self,
         request: &ContainerDeviceRequest<'_>,
         preferred: &[String],
-    ) -> Result<Vec<String>, AgentStepError> {
+    ) -> anyhow::Result<Vec<String>> {
         let DeviceCandidates { available, must_include, .. } = self.device_candidates(request)?;
         let mut free: BTreeSet<String> = available.iter().cloned().collect();
         let wanted = must_include.iter().chain(preferred).chain(&available);

@@ -13,7 +13,7 @@ pub mod fit;
 pub mod preempt;
 mod sysctls;
 
-pub use sysctls::{sysctl_name, sysctl_pattern};
+pub use sysctls::{InvalidSysctlPattern, sysctl_name, sysctl_pattern};
 
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use skiff_api::pod::confinement::needs_app_armor;

@@ -31,12 +31,20 @@ pub fn sysctl_name(name: &str) -> String {
     name.replace('/', ".")
 }
 
+/// The error for a sysctl that a node cannot allow its pods to set.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "expected a sysctl within net.*, kernel.shm*, kernel.msg*, kernel.sem or fs.mqueue.*, \
+     because all other sysctls would change the whole machine"
+)]
+pub struct InvalidSysctlPattern;
+
 /// Parses one entry of a node's list of allowed unsafe sysctls. An entry is a sysctl's name, or a
 /// prefix followed by `*`.
 ///
 /// Only sysctls that belong to a pod's own Linux namespaces are accepted. The error message lists
 /// them.
-pub fn sysctl_pattern(text: &str) -> Result<String, &'static str> {
+pub fn sysctl_pattern(text: &str) -> Result<String, InvalidSysctlPattern> {
     let pattern = sysctl_name(text.trim());
     let name = pattern.strip_suffix('*').unwrap_or(&pattern);
     let is_valid_name = name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '.' | '_' | '-'));
@@ -47,8 +55,7 @@ pub fn sysctl_pattern(text: &str) -> Result<String, &'static str> {
     if (is_valid_name && is_namespaced) || pattern.is_empty() {
         return Ok(pattern);
     }
-    Err("expected a sysctl within net.*, kernel.shm*, kernel.msg*, kernel.sem or fs.mqueue.*, \
-         because all other sysctls would change the whole machine")
+    Err(InvalidSysctlPattern)
 }
 
 /// Looks for the first sysctl that the pod may not set, and returns the kubelet's message about it.

@@ -3,22 +3,19 @@
 //! Docker limits each container separately. To limit a pod as a whole, the agent creates a cgroup
 //! for the pod, and Docker puts the cgroups of the pod's containers below it.
 
+use anyhow::{Context as _, anyhow};
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{spec, uid};
 
 use super::super::context::Context;
 use super::super::resources::{memory_limit_of, pod_limits};
 use crate::cgroup::controllers::enforceable_limits;
-use crate::error::AgentStepError;
 use crate::events::Severity;
 use crate::runtime::{Container, Limits, labels};
 
 /// Creates or updates the pod's cgroup, and returns it for use as the parent cgroup of the pod's
 /// containers. Returns `None` if the pod needs no cgroup.
-pub(super) async fn ensure_pod_cgroup(
-    ctx: &Context,
-    pod: &Pod,
-) -> Result<Option<String>, AgentStepError> {
+pub(super) async fn ensure_pod_cgroup(ctx: &Context, pod: &Pod) -> anyhow::Result<Option<String>> {
     let Some(limits) = pod_limits(pod, ctx.config.pod_pids, &ctx.allocatable) else {
         return Ok(None);
     };
@@ -27,9 +24,7 @@ pub(super) async fn ensure_pod_cgroup(
     let result = ctx.cgroups.ensure(uid(pod), &limits).await;
     crate::metrics::operations::CGROUPS
         .observe_time_since(&[("operation_type", "update")], started_at);
-    result.map(Some).map_err(|error| {
-        AgentStepError::with_context("cannot create or update the pod's cgroup".into(), error)
-    })
+    result.map(Some).context("cannot create or update the pod's cgroup")
 }
 
 /// Records a warning Event for each limit of a container that this node's kernel cannot enforce.
@@ -63,21 +58,21 @@ pub async fn resize(
     pod: &Pod,
     id: &str,
     limits: &Limits,
-) -> Result<Container, String> {
+) -> anyhow::Result<Container> {
     check_usage_fits_memory_limit(ctx, pod, id, limits).await?;
 
     // Update the pod's cgroup too, because its CPU weight is the sum of its containers' weights.
     ensure_pod_cgroup(ctx, pod).await?;
-    ctx.runtime.update(id, limits).await.map_err(|error| error.to_string())?;
+    ctx.runtime.update(id, limits).await?;
 
     // Read the limits back, to verify that the runtime has applied them.
-    let container = ctx.runtime.inspect(id).await.map_err(|error| error.to_string())?;
+    let container = ctx.runtime.inspect(id).await?;
     let reported = Limits { pids: limits.pids, ..container.limits.clone() };
     let enforced = enforceable_limits(reported, &ctx.cgroups.missing());
     if enforced == *limits {
         Ok(container)
     } else {
-        Err(format!(
+        Err(anyhow!(
             "after the resize, the container runtime enforces {enforced} instead of {limits}"
         ))
     }
@@ -90,7 +85,7 @@ async fn check_usage_fits_memory_limit(
     pod: &Pod,
     id: &str,
     limits: &Limits,
-) -> Result<(), AgentStepError> {
+) -> anyhow::Result<()> {
     let container = ctx.runtime.inspect(id).await?;
 
     // The resize is dangerous only if it adds a memory limit or lowers the limit.
@@ -112,19 +107,18 @@ async fn check_usage_fits_memory_limit(
     if i64::try_from(used).is_ok_and(|used| used < limit) {
         return Ok(());
     }
-    Err(format!(
+    Err(anyhow!(
         "attempting to set container {name:?} memory limit ({limit}) below current usage ({used})"
-    )
-    .into())
+    ))
 }
 
 /// Removes the CPU limit of a container and the CPU limit of its pod. The pod's limit is restored
 /// when the next container of the pod starts.
-pub async fn lift_cpu_limit(ctx: &Context, pod: &Pod, id: &str) -> Result<(), String> {
+pub async fn lift_cpu_limit(ctx: &Context, pod: &Pod, id: &str) -> anyhow::Result<()> {
     if let Some(limits) = pod_limits(pod, ctx.config.pod_pids, &ctx.allocatable)
         && limits.cpu_quota_us.is_some()
     {
         ctx.cgroups.ensure(uid(pod), &Limits { cpu_quota_us: None, ..limits }).await?;
     }
-    ctx.runtime.lift_cpu_limit(id).await.map_err(|error| error.to_string())
+    Ok(ctx.runtime.lift_cpu_limit(id).await?)
 }

@@ -40,6 +40,7 @@ use tokio_util::task::TaskTracker;
 
 use super::context::Context;
 use super::model::Attempt;
+use crate::error::describe;
 use crate::runtime::{Container, ContainerSpec, Runtime, RuntimeError, labels};
 use crate::volume::Volumes;
 
@@ -65,6 +66,11 @@ pub struct Failed {
 impl Failed {
     fn new(reason: &'static str, message: impl ToString) -> Self {
         Self { reason, message: message.to_string(), container: None }
+    }
+
+    /// Describes a failure whose message consists of `cause` and the errors behind it.
+    fn caused_by(reason: &'static str, cause: impl Into<anyhow::Error>) -> Self {
+        Self::new(reason, describe(&cause.into()))
     }
 }
 
@@ -97,10 +103,21 @@ pub struct Start {
     /// An ephemeral container can share the process namespace of a target container. This is the id
     /// of that target, or `None` if the spec sets no target. An error explains why the target is
     /// not available.
-    pub target: Result<Option<String>, String>,
+    pub target: Result<Option<String>, UnavailableTarget>,
     /// The state that all background tasks for this pod share, such as the pod's service account
     /// tokens.
     pub shared: Shared,
+}
+
+/// The reason why an ephemeral container cannot join its target.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum UnavailableTarget {
+    /// The target has exited, or has not been started yet.
+    #[error("container {0} is not running")]
+    NotRunning(String),
+    /// The pod's current sandbox has no such container.
+    #[error("unable to find target container {0}")]
+    NotFound(String),
 }
 
 /// The state that all jobs of one pod worker share.

@@ -11,6 +11,7 @@
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 
+use anyhow::{Context as _, anyhow};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use skiff_api::messages::RUNTIME_CLASS;
@@ -32,7 +33,7 @@ use super::{
 };
 use crate::add_on::SandboxStep;
 use crate::env::Sources;
-use crate::error::{AgentStepError, ignore_error_kind};
+use crate::error::{describe, ignore_error_kind};
 use crate::events::Severity;
 use crate::runtime::{Container, ContainerSpec, RuntimeError, State, labels, sandbox_image, shims};
 use crate::selinux;
@@ -54,7 +55,7 @@ pub async fn set_up(
     if spec(pod).host_users == Some(false) {
         // Docker enables user namespaces either for all of its containers or for none.
         let message = "the container runtime cannot give a pod a user namespace (hostUsers: false)";
-        return Err(sandbox_failure(message));
+        return Err(sandbox_failure(anyhow!(message)));
     }
 
     let has_running_sandbox = old_sandbox.as_ref().is_some_and(Attempt::is_running);
@@ -164,7 +165,7 @@ async fn build_sandbox_spec(
 ) -> Result<ContainerSpec, Failed> {
     let cgroup_parent = cgroup::ensure_pod_cgroup(ctx, pod)
         .await
-        .map_err(|error| Failed::new(reasons::FAILED_CREATE_POD_CONTAINER, error))?;
+        .map_err(|error| Failed::caused_by(reasons::FAILED_CREATE_POD_CONTAINER, error))?;
 
     let netns = ctx.netns.as_deref();
     let hostname =
@@ -218,7 +219,9 @@ async fn attach_to_network(
     sandbox: &Container,
 ) -> Result<Vec<IpAddr>, Failed> {
     let State::Running { pid, .. } = sandbox.state else {
-        return Err(sandbox_failure("the pod's sandbox container exited right after it started"));
+        return Err(sandbox_failure(anyhow!(
+            "the pod's sandbox container exited right after it started"
+        )));
     };
 
     // Add-ons are notified before and after the sandbox gets its interface and addresses.
@@ -232,8 +235,8 @@ async fn attach_to_network(
 
 /// Wraps `cause` in a `Failed` with the reason `FailedCreatePodSandBox`. Kubernetes reports this
 /// reason if a pod's sandbox cannot be created.
-fn sandbox_failure(cause: impl ToString) -> Failed {
-    Failed::new(reasons::FAILED_CREATE_POD_SANDBOX, cause)
+fn sandbox_failure(cause: impl Into<anyhow::Error>) -> Failed {
+    Failed::caused_by(reasons::FAILED_CREATE_POD_SANDBOX, cause)
 }
 
 /// Adds a Docker label to the container `spec`. The label lists the pod's assigned devices, such as
@@ -254,12 +257,10 @@ pub(super) fn with_devices_label(
 async fn runtime_class_handler(ctx: &Context, pod: &Pod) -> Result<String, Failed> {
     let Some(name) = &spec(pod).runtime_class_name else { return Ok(String::new()) };
     let classes = Api::<RuntimeClass>::all(ctx.client.clone());
-    let class = classes.get(name).await.map_err(|error| {
-        sandbox_failure(AgentStepError::with_context(
-            format!("{RUNTIME_CLASS} {name:?} not read"),
-            error,
-        ))
-    })?;
+    let class = classes.get(name).await;
+    let class = class
+        .with_context(|| format!("{RUNTIME_CLASS} {name:?} not read"))
+        .map_err(sandbox_failure)?;
     Ok(class.handler)
 }
 
@@ -461,14 +462,14 @@ pub async fn prepare_volumes(
 
 /// Makes the volume drivers tear down the pod's volumes. A failure is returned, and also recorded
 /// as a warning Event.
-pub(super) async fn tear_down_volumes(ctx: &Context, pod: &Pod) -> Result<(), AgentStepError> {
+pub(super) async fn tear_down_volumes(ctx: &Context, pod: &Pod) -> anyhow::Result<()> {
     let pod_dir = ctx.config.pod_dir(uid(pod));
     let result = Box::pin(ctx.pods.drivers.tear_down(&pod_dir)).await;
 
     // An Event needs the pod's name. The name is unknown for a leftover pod without containers.
     let has_name = pod.metadata.name.as_ref().is_some_and(|name| !name.is_empty());
     if has_name && let Err(error) = &result {
-        let message = error.to_string();
+        let message = describe(error);
         ctx.recorder.pod(pod, None, Severity::Warning, reasons::FAILED_UNMOUNT, message);
     }
     result
@@ -491,7 +492,7 @@ pub async fn release_sandbox(
     ctx: &Context,
     pod: &Pod,
     sandbox: Option<Attempt>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     // Disconnect the pod from the network.
     ctx.notify_add_ons(pod, SandboxStep::Ending).await?;
     if !uses_host_network(pod) {
@@ -503,16 +504,15 @@ pub async fn release_sandbox(
 
     // Remove the volumes before the sandbox. If this fails, the sandbox still exists, and so the
     // next plan tries again.
-    let saved = Box::pin(super::rescue::save_files_of_pod(ctx, pod)).await;
-    saved.map_err(|error| error.to_string())?;
+    Box::pin(super::rescue::save_files_of_pod(ctx, pod)).await?;
     tear_down_volumes(ctx, pod).await?;
     let released = volume::remove_volumes_of_finished_pod(&ctx.config.pod_dir(uid(pod))).await;
-    released.map_err(|error| format!("cannot remove the pod's volumes: {error}"))?;
+    released.context("cannot remove the pod's volumes")?;
 
     // Remove the sandbox, and then the cgroup in which it ran.
     if let Some(sandbox) = sandbox {
         kill_sandbox(ctx, &sandbox.container).await;
-        ctx.runtime.remove(sandbox.id()).await.map_err(|error| error.to_string())?;
+        ctx.runtime.remove(sandbox.id()).await?;
     }
     ctx.cgroups.remove(uid(pod)).await
 }

@@ -13,6 +13,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Context as _, anyhow, bail};
 use k8s_openapi::api::core::v1::{Container as Spec, EnvVarSource, Pod};
 use skiff_api::pod::confinement::{self, Profile};
 use skiff_api::pod::{container_named, is_static, uid};
@@ -28,8 +29,7 @@ use super::{
     Failed, Start, cgroup, create_container, declared_volumes, free_start_slot_if_call_hangs,
     termination_message_path,
 };
-use crate::env::{self, EnvFile, FileKey, Sources};
-use crate::error::AgentStepError;
+use crate::env::{self, EnvFile, EnvFileError, FileKey, Sources};
 use crate::events::Severity;
 use crate::images;
 use crate::runtime::{Container, ContainerSpec, Image, labels, shims};
@@ -44,7 +44,7 @@ const MAX_ENV_FILE_BYTES: usize = 1 << 20;
 /// state after the start.
 pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container, Failed> {
     let Some(desired) = container_named(pod, &start.name) else {
-        return Err(config_error(format!("the pod's spec has no container named {}", start.name)));
+        return Err(config_error(anyhow!("the pod's spec has no container named {}", start.name)));
     };
     let record_event = |severity, reason: &str, message: String| {
         ctx.recorder.pod(pod, Some(&start.name), severity, reason, message);
@@ -194,7 +194,7 @@ async fn build_container_spec(
     let declared_mounts =
         Box::pin(declared_volumes::prepare_mounts(ctx, pod, desired, start, &spec, &image.id))
             .await
-            .map_err(|error| container_creation_failure(format!("{error:#}")))?;
+            .map_err(container_creation_failure)?;
     spec.mounts.extend(declared_mounts);
     volume_access
         .apply_mount_flags(pod, desired, &pod_dir, &mut spec)
@@ -239,24 +239,24 @@ async fn read_image_users_if_needed(
         return Ok(Arc::default());
     }
     let result = ctx.image_users.of(image, ctx.runtime.as_ref(), &ctx.config).await;
-    result.map_err(|error| config_error(format!("cannot read the image's users: {error}")))
+    result.context("cannot read the image's users").map_err(config_error)
 }
 
 /// Returns a failure with the reason `CreateContainerConfigError`. It means that the agent cannot
 /// gather the container's settings. For example, a ConfigMap for its environment variables may be
 /// missing.
-fn config_error(cause: impl ToString) -> Failed {
-    Failed::new("CreateContainerConfigError", cause)
+fn config_error(cause: impl Into<anyhow::Error>) -> Failed {
+    Failed::caused_by("CreateContainerConfigError", cause)
 }
 
 /// Returns the failure for a container that cannot be created.
-fn container_creation_failure(cause: impl ToString) -> Failed {
-    Failed::new("CreateContainerError", cause)
+fn container_creation_failure(cause: impl Into<anyhow::Error>) -> Failed {
+    Failed::caused_by("CreateContainerError", cause)
 }
 
 /// Returns the failure for a container that was created, but did not start properly.
-fn container_start_failure(cause: impl ToString) -> Failed {
-    Failed::new("RunContainerError", cause)
+fn container_start_failure(cause: impl Into<anyhow::Error>) -> Failed {
+    Failed::caused_by("RunContainerError", cause)
 }
 
 /// Fails if the container asks for AppArmor or SELinux, but this node does not use it. Docker would
@@ -264,23 +264,18 @@ fn container_start_failure(cause: impl ToString) -> Failed {
 ///
 /// The node's admission cannot replace this check. It does not see ephemeral containers, and the
 /// node may have changed since then.
-async fn check_node_can_confine(
-    ctx: &Context,
-    pod: &Pod,
-    desired: &Spec,
-) -> Result<(), AgentStepError> {
+async fn check_node_can_confine(ctx: &Context, pod: &Pod, desired: &Spec) -> anyhow::Result<()> {
     if !ctx.app_armor && confinement::needs_app_armor(pod, desired) {
         let fix = "run the pod on a node with AppArmor, or remove the profile";
-        return Err(format!("{NO_APP_ARMOR}; {fix}").into());
+        bail!("{NO_APP_ARMOR}; {fix}");
     }
     if let Some(name) = confinement::confining_selinux_type(pod, desired)
         && !selinux::confines_containers(ctx.runtime.as_ref()).await?
     {
-        return Err(format!(
+        bail!(
             "cannot enforce the SELinux type {name:?}, because Docker does not use SELinux on this \
              node; run the pod on a node with SELinux, or remove seLinuxOptions.type"
-        )
-        .into());
+        );
     }
     Ok(())
 }
@@ -293,7 +288,7 @@ async fn apply_seccomp_and_selinux(
     desired: &Spec,
     start: &Start,
     spec: &mut ContainerSpec,
-) -> Result<(), AgentStepError> {
+) -> anyhow::Result<()> {
     // Docker applies its seccomp profile by default. Turn that off if neither the node's settings
     // nor the pod request a profile.
     if !ctx.runtime.seccomp_default() && confinement::seccomp_profile(pod, desired).is_none() {
@@ -331,25 +326,18 @@ async fn read_localhost_seccomp_profile(
     ctx: &Context,
     pod: &Pod,
     container: &Spec,
-) -> Result<Option<String>, AgentStepError> {
+) -> anyhow::Result<Option<String>> {
     let Some(Profile::Localhost(name)) = confinement::seccomp_profile(pod, container) else {
         return Ok(None);
     };
     // The API server does not validate the annotations of all pods, so check the name here.
     if !confinement::is_inside_profile_dir(name) {
-        return Err(
-            format!("the seccomp profile {name:?} must be a relative path without ..").into()
-        );
+        bail!("the seccomp profile {name:?} must be a relative path without ..");
     }
 
     let path = ctx.config.data_dir.join("seccomp").join(name);
-    match tokio::fs::read_to_string(&path).await {
-        Ok(text) => Ok(Some(text)),
-        Err(error) => {
-            let step = format!("cannot load seccomp profile {:?}", path.display());
-            Err(AgentStepError::with_context(step, error))
-        }
-    }
+    let text = tokio::fs::read_to_string(&path).await;
+    text.map(Some).with_context(|| format!("cannot load seccomp profile {:?}", path.display()))
 }
 
 /// Computes the container's environment variables, as pairs of a name and a value.
@@ -377,16 +365,15 @@ async fn read_env_sources(
     pod: &Pod,
     container: &Spec,
     ips: &[IpAddr],
-) -> Result<Sources, AgentStepError> {
+) -> anyhow::Result<Sources> {
     let mut sources = downward_api_sources(ctx, pod, ips);
 
     // Do not start the container until the Services are known. Without the variable
     // `KUBERNETES_SERVICE_HOST`, the container would never find the API server.
     if !is_static(pod) && !ctx.objects.wait_for_services_synced().await {
-        return Err(
+        bail!(
             "cannot set the container's environment variables yet, because the API server has \
              not listed the Services"
-                .into(),
         );
     }
     sources.services = ctx.services(pod).await;
@@ -436,13 +423,9 @@ async fn read_env_files(container: &Spec, volumes: &Volumes) -> BTreeMap<FileKey
             Some(volume) => {
                 volume::read_file_in_volume(&volume.path, &key.path, MAX_ENV_FILE_BYTES)
                     .await
-                    .map_err(|error| error.to_string())
+                    .map_err(|error| EnvFileError::Read(Arc::new(error)))
             }
-            None => Err(format!(
-                "the pod has no prepared volume named {:?}; check the volumeName in the \
-                 variable's fileKeyRef",
-                key.volume_name
-            )),
+            None => Err(EnvFileError::NoVolume(key.volume_name.clone())),
         };
         files.insert((key.volume_name.clone(), key.path.clone()), content);
     }

@@ -14,6 +14,7 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::time::Duration;
 
+use anyhow::bail;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{LifecycleHandler, Pod};
 use skiff_api::pod::{container_named, spec, uid};
@@ -29,7 +30,7 @@ use super::sandbox::{kill_sandbox, tear_down_volumes};
 use super::stop_record::write_stop_record;
 use super::{lift_cpu_limit, pod_container_labels, termination_message_path};
 use crate::add_on::SandboxStep;
-use crate::error::ignore_error_kind;
+use crate::error::{describe, ignore_error_kind};
 use crate::events::Severity;
 use crate::runtime::{Container, LogOptions, Output, Runtime, RuntimeError};
 use crate::volume;
@@ -245,7 +246,7 @@ async fn run_pre_stop_hook(
     match tokio::time::timeout(grace, run_hook(ctx, pod, name, id, &hook, ips)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
-            let message = format!("PreStopHook failed: {error}");
+            let message = format!("PreStopHook failed: {}", describe(&error));
             ctx.recorder.pod(pod, Some(name), Severity::Warning, "FailedPreStopHook", message);
         }
         Err(_) => tracing::info!(container = name, "preStop hook used up the grace period"),
@@ -262,7 +263,7 @@ async fn stop_even_if_throttled(
     runtime: &dyn Runtime,
     id: &str,
     grace: Duration,
-    remove_cpu_limit: impl AsyncFnOnce() -> Result<(), String>,
+    remove_cpu_limit: impl AsyncFnOnce() -> anyhow::Result<()>,
 ) -> Result<(), RuntimeError> {
     let mut stopping = pin!(runtime.stop(id, grace));
     let time_limit = grace.saturating_add(EXIT_TIME_AFTER_KILL);
@@ -273,7 +274,11 @@ async fn stop_even_if_throttled(
     if let Err(error) = remove_cpu_limit().await {
         // Only log the error, because the container may have just exited. If it is still running,
         // it will exit anyway, only more slowly.
-        tracing::debug!(error, container = id, "cannot remove the CPU limit of a killed container");
+        tracing::debug!(
+            error = describe(&error),
+            container = id,
+            "cannot remove the CPU limit of a killed container"
+        );
     }
     stopping.await
 }
@@ -286,7 +291,7 @@ pub async fn run_hook(
     id: &str,
     hook: &LifecycleHandler,
     ips: &[IpAddr],
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     // An HTTP hook is sent to the pod's first address, unless the hook specifies a host.
     let pod_ip = match spec(pod).host_network {
         Some(true) => ctx.node_ips.first().copied(),
@@ -306,13 +311,13 @@ pub async fn run_hook(
 ///
 /// If a container or the network cannot be removed, the others are still tried, and the error lists
 /// all failures. The cgroup and the files are then kept.
-pub async fn clean_up(ctx: &Context, pod: &Pod, sandbox: Option<Attempt>) -> Result<(), String> {
+pub async fn clean_up(ctx: &Context, pod: &Pod, sandbox: Option<Attempt>) -> anyhow::Result<()> {
     let mut failures = Vec::new();
     if let Err(error) = ctx.notify_add_ons(pod, SandboxStep::Ending).await {
-        failures.push(error.to_string());
+        failures.push(describe(&error));
     }
 
-    Box::pin(save_files_of_pod(ctx, pod)).await.map_err(|error| error.to_string())?;
+    Box::pin(save_files_of_pod(ctx, pod)).await?;
 
     // Remove all of the pod's containers concurrently.
     if let Some(sandbox) = sandbox {
@@ -332,16 +337,16 @@ pub async fn clean_up(ctx: &Context, pod: &Pod, sandbox: Option<Attempt>) -> Res
 
     // Disconnect the pod from the network.
     if let Err(error) = ctx.detach(pod).await {
-        failures.push(error);
+        failures.push(describe(&error));
     }
     if !failures.is_empty() {
-        return Err(failures.join("; "));
+        bail!(failures.join("; "));
     }
 
     // Remove the cgroup and the files last, because a remaining container could still use them.
     ctx.cgroups.remove(uid(pod)).await?;
     tear_down_volumes(ctx, pod).await?;
-    volume::remove(&ctx.config.pod_dir(uid(pod))).await.map_err(|error| error.to_string())
+    Ok(volume::remove(&ctx.config.pod_dir(uid(pod))).await?)
 }
 
 #[cfg(test)]
@@ -366,8 +371,8 @@ mod tests {
     fn cpu_limit_remover(
         runtime: &FakeRuntime,
         id: &str,
-    ) -> impl AsyncFnOnce() -> Result<(), String> {
-        async move || runtime.lift_cpu_limit(id).await.map_err(|error| error.to_string())
+    ) -> impl AsyncFnOnce() -> anyhow::Result<()> {
+        async move || runtime.lift_cpu_limit(id).await.map_err(anyhow::Error::from)
     }
 
     #[tokio::test(start_paused = true)]

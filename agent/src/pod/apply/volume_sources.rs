@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use anyhow::{Context as _, bail};
 use async_trait::async_trait;
 use jiff::SignedDuration;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use skiff_api::placement::NodeView;
 use skiff_api::pod::{is_terminal, spec, uid};
 use skiff_api::{messages, reasons};
-use skiff_client::{Api, chain};
+use skiff_client::Api;
 use skiff_util::clock::later;
 
 use super::image::find_image;
@@ -43,15 +44,15 @@ pub(super) struct VolumeSourceLookup<'a> {
 
 #[async_trait]
 impl Lookup for VolumeSourceLookup<'_> {
-    async fn config_map(&self, name: &str) -> Result<Option<Arc<ConfigMap>>, String> {
+    async fn config_map(&self, name: &str) -> anyhow::Result<Option<Arc<ConfigMap>>> {
         self.ctx.objects.config_maps.get(fields::namespace(self.pod), name, uid(self.pod)).await
     }
 
-    async fn secret(&self, name: &str) -> Result<Option<Arc<Secret>>, String> {
+    async fn secret(&self, name: &str) -> anyhow::Result<Option<Arc<Secret>>> {
         self.ctx.objects.secrets.get(fields::namespace(self.pod), name, uid(self.pod)).await
     }
 
-    async fn token(&self, projection: &ServiceAccountTokenProjection) -> Result<Token, String> {
+    async fn token(&self, projection: &ServiceAccountTokenProjection) -> anyhow::Result<Token> {
         // Use the cached token until it is due for renewal.
         let audience = projection.audience.as_deref().unwrap_or_default();
         let key = format!("{audience}\0{}\0{:?}", projection.path, projection.expiration_seconds);
@@ -83,10 +84,10 @@ impl Lookup for VolumeSourceLookup<'_> {
         let response: TokenRequest = accounts
             .create_subresource("token", account, &PostParams::default(), &request)
             .await
-            .map_err(|error| format!("failed to fetch token: {}", chain(&error)))?;
+            .context("failed to fetch token")?;
         let status = response
             .status
-            .ok_or("failed to fetch token: the API server's response contains no token")?;
+            .context("failed to fetch token: the API server's response contains no token")?;
 
         // If this node's clock is behind the master's clock, the token seems to last longer than
         // it really does. So the requested lifetime is the upper limit.
@@ -100,23 +101,23 @@ impl Lookup for VolumeSourceLookup<'_> {
         Ok(token)
     }
 
-    async fn claimed_volume(&self, claim: &str, owned: bool) -> Result<PersistentVolume, String> {
+    async fn claimed_volume(&self, claim: &str, owned: bool) -> anyhow::Result<PersistentVolume> {
         // Read the claim, and check that the pod may use it.
         let claims: Api<PersistentVolumeClaim> =
             Api::namespaced(self.ctx.client.clone(), fields::namespace(self.pod));
-        let claim_object = claims.get_opt(claim).await.map_err(|error| chain(&error))?;
+        let claim_object = claims.get_opt(claim).await?;
         let claim_object =
-            claim_object.ok_or_else(|| messages::not_found("persistentvolumeclaim", claim))?;
+            claim_object.with_context(|| messages::not_found("persistentvolumeclaim", claim))?;
         if let Some(reason) = persistent::refused_claim(&claim_object, self.pod, owned) {
-            return Err(reason);
+            bail!(reason);
         }
 
         // Read the PersistentVolume to which the claim is bound.
         let volume_name = claim_object.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
-        let volume_name =
-            volume_name.ok_or_else(|| format!("persistentvolumeclaim \"{claim}\" is not bound"))?;
+        let volume_name = volume_name
+            .with_context(|| format!("persistentvolumeclaim \"{claim}\" is not bound"))?;
         let volumes: Api<PersistentVolume> = Api::all(self.ctx.client.clone());
-        let volume = volumes.get(volume_name).await.map_err(|error| chain(&error))?;
+        let volume = volumes.get(volume_name).await?;
 
         // Check that the volume can be used now, and on this node.
         let labels = self.ctx.node.borrow().labels.clone();
@@ -128,7 +129,7 @@ impl Lookup for VolumeSourceLookup<'_> {
             .or_else(|| persistent::stranded_files_error(&volume, node, &volumes_dir))
             .or_else(|| persistent::node_affinity_error(&volume, node));
         if let Some(reason) = refusal {
-            return Err(reason);
+            bail!(reason);
         }
         if is_read_write_once_pod(&volume) {
             self.ctx.single_pod_claims.take(self.pod, claim, &self.ctx.pods.pods())?;
@@ -142,10 +143,8 @@ impl Lookup for VolumeSourceLookup<'_> {
         Ok(skiff_api::upgrade::is_inherited(&volume.metadata, &system.metadata))
     }
 
-    async fn needs_labels(&self) -> Result<bool, String> {
-        crate::selinux::confines_containers(self.ctx.runtime.as_ref())
-            .await
-            .map_err(|error| error.to_string())
+    async fn needs_labels(&self) -> anyhow::Result<bool> {
+        Ok(crate::selinux::confines_containers(self.ctx.runtime.as_ref()).await?)
     }
 
     fn warn(&self, reason: &str, message: String) {

@@ -3,7 +3,6 @@
 use std::sync::Mutex;
 
 use super::*;
-use crate::error::AgentStepError;
 use crate::volume::driver::{Driver, MountedVolume, SetUpRequest, VolumeLocation, VolumeSource};
 
 /// A fake volume driver that provides inline `csi` volumes as plain directories.
@@ -24,7 +23,7 @@ impl Driver for FakeDriver {
         matches!(source, VolumeSource::Inline(volume) if volume.csi.is_some())
     }
 
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> anyhow::Result<MountedVolume> {
         std::fs::create_dir_all(&request.place.dir).unwrap();
         self.calls.lock().unwrap().push("up");
         if self.set_up_hangs.load(Ordering::Relaxed) {
@@ -33,9 +32,9 @@ impl Driver for FakeDriver {
         Ok(MountedVolume { path: request.place.dir.clone(), ..MountedVolume::default() })
     }
 
-    async fn tear_down(&self, _place: &VolumeLocation) -> Result<(), AgentStepError> {
+    async fn tear_down(&self, _place: &VolumeLocation) -> anyhow::Result<()> {
         if self.tear_down_fails.load(Ordering::Relaxed) {
-            return Err("asked to".into());
+            bail!("asked to");
         }
         self.calls.lock().unwrap().push("down");
         Ok(())

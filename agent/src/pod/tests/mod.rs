@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use anyhow::bail;
 use async_trait::async_trait;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::{Value, json};
@@ -81,20 +82,20 @@ impl Network for FakeNetwork {
         _uid: &str,
         _sandbox_pid: i32,
         _ports: &[HostPort],
-    ) -> Result<skiff_util::ip::Ips, String> {
+    ) -> anyhow::Result<skiff_util::ip::Ips> {
         let panics = self.panics.load(Ordering::Relaxed);
         if panics > 0 {
             self.panics.store(panics - 1, Ordering::Relaxed);
             panic!("asked to");
         }
         if self.fails.load(Ordering::Relaxed) {
-            return Err("asked to".into());
+            bail!("asked to");
         }
         self.attached.fetch_add(1, Ordering::Relaxed);
         Ok(IpAddr::from([10, 244, 0, 9]).into())
     }
 
-    async fn detach(&self, _uid: &str) -> Result<(), String> {
+    async fn detach(&self, _uid: &str) -> anyhow::Result<()> {
         self.detached.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }

@@ -19,12 +19,11 @@ use skiff_util::clock::{later, signed};
 use tracing::{debug, warn};
 
 use super::super::api;
-use super::super::apply::{self, Turn};
+use super::super::apply::{self, Turn, UnavailableTarget};
 use super::super::model::Work;
 use super::super::plan::{Action, Plan};
 use super::paced::NodeChangingJob;
 use super::{JobResult, Worker};
-use crate::error::AgentStepError;
 use crate::events::Severity;
 use crate::probe::{KillCause, KillRequest};
 use crate::runtime::{Limits, labels};
@@ -116,7 +115,7 @@ impl Worker {
         let gate = self.student_approval_gate(NodeChangingJob::ReleaseSandbox);
         self.spawn_job(gate.run(async move {
             let result = apply::release_sandbox(&ctx, &pod, sandbox).await;
-            JobResult::Released(result.map_err(AgentStepError::from))
+            JobResult::Released(result)
         }));
     }
 
@@ -139,7 +138,7 @@ impl Worker {
         let gate = self.student_approval_gate(NodeChangingJob::CleanUp);
         self.spawn_job(gate.run(async move {
             let result = apply::clean_up(&ctx, &pod, sandbox).await;
-            JobResult::Cleaned(result.map_err(AgentStepError::from))
+            JobResult::Cleaned(result)
         }));
     }
 
@@ -167,7 +166,7 @@ impl Worker {
 
         self.spawn_job(async move {
             let result = api::delete_object(&ctx.client, &pod).await;
-            JobResult::Deleted(result.map_err(AgentStepError::from))
+            JobResult::Deleted(result)
         });
     }
 
@@ -235,7 +234,7 @@ impl Worker {
     /// An ephemeral container can share the process namespace of another container, its
     /// `targetContainerName`. Returns the ID of that target for the container `name`. Returns
     /// `Ok(None)` if there is no target, and an error if the target is not running.
-    fn target_container_id(&self, name: &str) -> Result<Option<String>, String> {
+    fn target_container_id(&self, name: &str) -> Result<Option<String>, UnavailableTarget> {
         let ephemeral_containers = spec(&self.pod).ephemeral_containers.iter().flatten();
         let target = ephemeral_containers
             .filter(|container| container.name == name)
@@ -244,8 +243,8 @@ impl Worker {
         let Some(target) = target else { return Ok(None) };
         match self.observed.current(target) {
             Some(attempt) if attempt.is_running() => Ok(Some(attempt.id().to_owned())),
-            Some(_) => Err(format!("container {target} is not running")),
-            None => Err(format!("unable to find target container {target}")),
+            Some(_) => Err(UnavailableTarget::NotRunning(target.to_owned())),
+            None => Err(UnavailableTarget::NotFound(target.to_owned())),
         }
     }
 
@@ -263,7 +262,7 @@ impl Worker {
             // To change limits, runc may freeze and thaw the container.
             let _blocker = ctx.pause_gate(&pod).block_pauses().await;
             let result = apply::resize(&ctx, &pod, &id, &limits).await;
-            JobResult::Resize { name, id, result: result.map_err(AgentStepError::from) }
+            JobResult::Resize { name, id, result }
         }));
     }
 

@@ -15,7 +15,7 @@ use super::super::api;
 use super::super::static_pods::mirror_of;
 use super::retry::Retry;
 use super::{JobResult, Worker};
-use crate::error::AgentStepError;
+use crate::error::describe;
 use crate::revision::revision_of;
 
 /// Tracks whether a static pod has a mirror pod in the API.
@@ -119,7 +119,7 @@ impl Worker {
     /// pod already existed.
     pub(super) fn on_mirror_created(
         &mut self,
-        result: Result<Option<Arc<Pod>>, AgentStepError>,
+        result: anyhow::Result<Option<Arc<Pod>>>,
         now: Timestamp,
     ) {
         // While the request to create the mirror pod was running, a watch event may have changed
@@ -135,7 +135,7 @@ impl Worker {
             }
             Err(error) => {
                 tracing::debug!(
-                    error = error.to_string(),
+                    error = describe(&error),
                     "cannot create the mirror pod, will try again"
                 );
                 self.mirror.retry.record_failure(now);
@@ -151,7 +151,10 @@ impl Worker {
         let MirrorPodState::Present(api_pod) = &self.mirror.state else { return };
         if let Err(error) = api::delete_object(&self.ctx.client, api_pod).await {
             // There is no retry here. The agent deletes the mirror pod after its next start.
-            tracing::warn!(error, "cannot delete the mirror pod of a removed static pod");
+            tracing::warn!(
+                error = describe(&error),
+                "cannot delete the mirror pod of a removed static pod"
+            );
         }
     }
 }

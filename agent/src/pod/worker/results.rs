@@ -18,7 +18,7 @@ use super::super::apply::{self, Failed, Ready};
 use super::super::model::{FAILED_HOOK, Failure};
 use super::Worker;
 use super::report::ReportedStatus;
-use crate::error::AgentStepError;
+use crate::error::describe;
 use crate::events::Severity;
 use crate::probe::KillCause;
 use crate::revision::Revision;
@@ -37,23 +37,23 @@ pub(super) enum JobResult {
     /// The result of stopping a container. `Ok(None)` means that the container no longer exists.
     Stop { name: String, id: String, result: Result<Option<Container>, RuntimeError> },
     /// The result of changing the resource limits of a container.
-    Resize { name: String, id: String, result: Result<Container, AgentStepError> },
+    Resize { name: String, id: String, result: anyhow::Result<Container> },
     /// The result of running the postStart hook of a container.
-    PostStartHook { name: String, id: String, result: Result<(), AgentStepError> },
+    PostStartHook { name: String, id: String, result: anyhow::Result<()> },
     /// The delay after a failed inspection is over, so the worker inspects the container with this
     /// id again.
     Inspect(String),
     /// The result of removing the sandbox and disconnecting the pod from the network.
-    Released(Result<(), AgentStepError>),
+    Released(anyhow::Result<()>),
     /// The result of removing everything that belongs to the pod from this node.
-    Cleaned(Result<(), AgentStepError>),
+    Cleaned(anyhow::Result<()>),
     /// The result of deleting the Pod object from the API.
-    Deleted(Result<(), AgentStepError>),
+    Deleted(anyhow::Result<()>),
     /// The result of creating the mirror pod. `Ok(None)` means that a mirror pod already existed.
-    Mirrored(Result<Option<Arc<Pod>>, AgentStepError>),
+    Mirrored(anyhow::Result<Option<Arc<Pod>>>),
     /// The status that the job tried to write, and the result of that write. The result contains
     /// the pod's new revision, or `None` if the pod is gone.
-    Reported(Box<PodStatus>, Result<Option<Revision>, AgentStepError>),
+    Reported(Box<PodStatus>, anyhow::Result<Option<Revision>>),
 }
 
 impl Worker {
@@ -177,18 +177,13 @@ impl Worker {
 
         self.spawn_job(async move {
             let result = apply::run_hook(&ctx, &pod, &name, &id, &hook, &ips).await;
-            JobResult::PostStartHook { name, id, result: result.map_err(AgentStepError::from) }
+            JobResult::PostStartHook { name, id, result }
         });
     }
 
     /// Handles the result of a container's postStart hook. If the hook has failed, the container
     /// must be killed.
-    fn on_post_start_hook_finished(
-        &mut self,
-        name: &str,
-        id: &str,
-        result: Result<(), AgentStepError>,
-    ) {
+    fn on_post_start_hook_finished(&mut self, name: &str, id: &str, result: anyhow::Result<()>) {
         // A failed hook stays pending, so that the container never counts as started.
         let health = self.observed.health.entry(id.to_owned()).or_default();
         health.hook_pending = result.is_err();
@@ -197,7 +192,7 @@ impl Worker {
             self.record_warning_event(
                 Some(name),
                 FAILED_HOOK,
-                format!("PostStartHook failed: {error}"),
+                format!("PostStartHook failed: {}", describe(&error)),
             );
         }
     }
@@ -228,7 +223,7 @@ impl Worker {
         &mut self,
         name: &str,
         id: &str,
-        result: Result<Container, AgentStepError>,
+        result: anyhow::Result<Container>,
         now: Timestamp,
     ) {
         self.observed.busy.remove(name);
@@ -239,7 +234,7 @@ impl Worker {
             }
             Err(error) => {
                 let previous = self.observed.resize_failures.get(name);
-                let failure = new_counted_failure(previous, "Error", error.into(), now);
+                let failure = new_counted_failure(previous, "Error", describe(&error), now);
                 self.observed.resize_failures.insert(name.to_owned(), failure);
                 // A failed resize does not return the container's state, so ask the runtime for
                 // that state.
@@ -252,7 +247,7 @@ impl Worker {
     fn on_status_write_finished(
         &mut self,
         status: PodStatus,
-        result: Result<Option<Revision>, AgentStepError>,
+        result: anyhow::Result<Option<Revision>>,
         now: Timestamp,
     ) {
         self.reporting.is_writing = false;
@@ -262,7 +257,7 @@ impl Worker {
                 self.reporting.last_accepted = Some(ReportedStatus { status, revision });
             }
             Err(error) => {
-                debug!(error = error.to_string(), "cannot write the pod's status, will try again");
+                debug!(error = describe(&error), "cannot write the pod's status, will try again");
                 self.reporting.retry.record_failure(now);
             }
         }
@@ -275,16 +270,20 @@ impl Worker {
     /// back-off.
     fn on_removal_step_finished(
         &mut self,
-        result: Result<(), AgentStepError>,
+        result: anyhow::Result<()>,
         failure_message: &str,
         now: Timestamp,
     ) -> bool {
         self.observed.busy.remove(labels::SANDBOX);
-        let Err(error) = result.map_err(String::from) else {
+        let Err(error) = result else {
             self.removal.retry.reset();
             return true;
         };
-        warn!(error, pod = self.pod.metadata.name, "{failure_message}, will try again");
+        warn!(
+            error = describe(&error),
+            pod = self.pod.metadata.name,
+            "{failure_message}, will try again"
+        );
         self.removal.retry.record_failure(now);
         false
     }

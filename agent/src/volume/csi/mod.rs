@@ -49,7 +49,6 @@ use tracing::warn;
 use super::driver::{
     Driver, MountedVolume, SetUpRequest, StorageUsage, VolumeLocation, VolumeSource,
 };
-use crate::error::AgentStepError;
 use crate::events::{About, Recorder, Severity};
 use crate::layout::Layout;
 use client::DriverClient;
@@ -106,22 +105,18 @@ impl Driver for Csi {
         }
     }
 
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
-        Ok(self.stage_and_publish(request).await?)
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume> {
+        self.stage_and_publish(request).await
     }
 
-    async fn tear_down(&self, place: &VolumeLocation) -> Result<(), AgentStepError> {
-        Ok(self.unpublish_and_unstage(place).await?)
+    async fn tear_down(&self, place: &VolumeLocation) -> Result<()> {
+        self.unpublish_and_unstage(place).await
     }
 
-    async fn usage(
-        &self,
-        place: &VolumeLocation,
-        path: &Path,
-    ) -> Result<Option<StorageUsage>, AgentStepError> {
+    async fn usage(&self, place: &VolumeLocation, path: &Path) -> Result<Option<StorageUsage>> {
         let Some(record) = Record::read(place)? else { return Ok(None) };
         let client = self.connect(&record.driver_name).await?;
-        Ok(client.volume_usage(&record.volume_handle, path).await.map_err(anyhow::Error::from)?)
+        Ok(client.volume_usage(&record.volume_handle, path).await?)
     }
 }
 

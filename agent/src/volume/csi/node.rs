@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
@@ -27,7 +27,6 @@ use tracing::warn;
 use super::client::{DriverClient, GET_INFO};
 use super::proto::{NodeInfo, StringMap};
 use super::{Csi, CsiState, watch_single_object, with_api_timeout};
-use crate::error::AgentStepError;
 use crate::events::{About, Severity};
 use crate::plugins::{Plugin, PluginHandler};
 
@@ -41,12 +40,12 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 
 #[async_trait]
 impl PluginHandler for Csi {
-    async fn register(&self, plugin: &Plugin) -> Result<(), AgentStepError> {
+    async fn register(&self, plugin: &Plugin) -> Result<()> {
         self.add_driver(plugin).await.map_err(|error| {
             let message = format!("CSI driver {} is not registered: {error:#}", plugin.name);
             let node = About::node(&self.node);
             self.recorder.about(node, Severity::Warning, "FailedRegistration", &message);
-            message.into()
+            anyhow!(message)
         })
     }
 

@@ -20,6 +20,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, bail};
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service, Volume};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -32,7 +33,6 @@ use skiff_api::shared_volume::{EXPORTED_DIR, NFS_PORT};
 use skiff_api::volume::LOCAL_VOLUMES_DIR;
 use skiff_client::Api;
 
-use crate::error::AgentStepError;
 use crate::volume::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
 use crate::volume::mount_points::nfs_mounts_below;
 use crate::volume::mounts;
@@ -51,18 +51,13 @@ impl Driver for InlineNfsDriver {
         matches!(source, VolumeSource::Inline(_)) && NfsDriver.handles(source)
     }
 
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> anyhow::Result<MountedVolume> {
         let permission = Permission::read_for_pod(&self.0, request.pod, request.data_dir).await;
-        let permission = permission.map_err(|error| {
-            AgentStepError::with_context(
-                "cannot check whether the pod may use this server".into(),
-                error,
-            )
-        })?;
+        let permission = permission.context("cannot check whether the pod may use this server")?;
         let forbidden = match permission {
             Permission::Everything => return NfsDriver.set_up(request).await,
             Permission::Except(forbidden) => forbidden,
-            Permission::Nothing => return Err(NO_INLINE_NFS.into()),
+            Permission::Nothing => bail!(NO_INLINE_NFS),
         };
         let VolumeSource::Inline(Volume { nfs: Some(requested), .. }) = request.source else {
             return NfsDriver.set_up(request).await;
@@ -80,7 +75,7 @@ impl Driver for InlineNfsDriver {
             .flatten()
             .any(|server| forbidden.is_forbidden(Some(server.ip()), path))
         {
-            return Err(refusal.into());
+            bail!(refusal);
         }
         // Note whether the volume is already mounted. If the check below rejects the volume, only a
         // new mount is removed. An existing mount was made before the namespace restricted its
@@ -107,7 +102,7 @@ impl Driver for InlineNfsDriver {
             if is_new {
                 mounts::detach_and_remove_tree(&mounted.path).await?;
             }
-            return Err(refusal.into());
+            bail!(refusal);
         }
         Ok(mounted)
     }

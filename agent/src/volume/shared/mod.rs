@@ -24,6 +24,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail};
 use async_trait::async_trait;
 use skiff_api::shared_volume::{Access, Assignment, NFS_PORT, Report, Used};
 use skiff_api::volume::{home, is_shared, size_limit};
@@ -32,7 +33,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
 use super::mount_points::is_mount_point;
 use super::{mounts, nfs};
-use crate::error::AgentStepError;
 pub(crate) use inline::InlineNfsDriver;
 pub(crate) use keeper::teardown;
 use keeper::{AssignmentJob, SharedVolumeManager};
@@ -110,9 +110,9 @@ impl Driver for Shared {
         matches!(source, VolumeSource::Persistent(volume) if is_shared(volume))
     }
 
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> anyhow::Result<MountedVolume> {
         let VolumeSource::Persistent(volume) = request.source else {
-            return Err("a shared volume can only be used through a claim".into());
+            bail!("a shared volume can only be used through a claim");
         };
         let name = &request.place.name;
         let target = &request.place.dir;
@@ -141,27 +141,24 @@ impl Driver for Shared {
                 };
                 let bound =
                     mounts::run_with_hang_timeout(target, mounts::RESPONSE_TIMEOUT, bind).await;
-                bound.map_err(|error| {
-                    let step = format!("cannot mount {path} of node {home}");
-                    AgentStepError::with_context(step, error)
-                })?;
+                bound.with_context(|| format!("cannot mount {path} of node {home}"))?;
                 Ok(MountedVolume { relabel: true, ..mounted })
             }
             Some(Access::Nfs(server, path)) => {
                 let options = with_default_nfs_version(&request.source.mount_options());
                 let result = nfs::mount_export(&server.to_string(), &path, &options, target).await;
                 result.map_err(|error| {
-                    format!("{error} (the server is node {home}, which must allow {NFS_PORT}/tcp)")
+                    anyhow!("{error} (the server is node {home}, which must allow {NFS_PORT}/tcp)")
                 })?;
                 Ok(mounted)
             }
-            Some(Access::Refused(reason)) => Err(reason.into()),
+            Some(Access::Refused(reason)) => Err(anyhow!(reason)),
             None => {
                 let message = format!(
                     "node {home} has not shared volume {name} yet; if this continues, run \
          `skiff check` on a master"
                 );
-                Err(message.into())
+                Err(anyhow!(message))
             }
         }
     }

@@ -11,11 +11,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use skiff_api::mount_options::{self, READ_ONLY};
 use skiff_api::shared_volume::NasDirectory;
 
-use crate::error::AgentStepError;
 use crate::volume::driver::VolumeSource;
 use crate::volume::mount_points::is_mount_point;
 use crate::volume::{mounts, nfs};
@@ -29,8 +29,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 pub(crate) async fn ensure_nas_directory(
     data_dir: &Path,
     desired: &NasDirectory,
-) -> Result<(), AgentStepError> {
-    let (server, parent, name) = split_nas_path(&desired.volume).ok_or(
+) -> anyhow::Result<()> {
+    let (server, parent, name) = split_nas_path(&desired.volume).context(
         "Skiff did not create this directory: spec.nfs.path must end in the volume's name",
     )?;
     let point = mounts_dir(data_dir).join(name);
@@ -61,7 +61,7 @@ pub(crate) async fn ensure_nas_directory(
             }
             _ => "",
         };
-        format!("cannot {verb} {name} in {server}:{parent}: {error}{advice}").into()
+        anyhow!("cannot {verb} {name} in {server}:{parent}: {error}{advice}")
     })
 }
 
