@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::*;
 use crate::pod::fake_api::FakeApi;
