@@ -90,15 +90,10 @@ pub fn is_gpu(resource: &str) -> bool {
 
 impl Devices {
     /// Starts to track the devices in `offers`. At first, all of them are free.
-    pub fn new(offers: Offers) -> Self {
-        Self { offers, ..Self::default() }
-    }
-
-    /// Works like [`Self::new`], and also loads the saved assignments of device plug-ins from the
-    /// data directory.
+    /// Also loads the saved assignments of device plug-ins from the data directory.
     pub(crate) fn open(config: &Config, offers: Offers) -> Self {
         let plugins = Arc::new(plugin::DevicePlugins::open(config, &offers));
-        Self { plugins, ..Self::new(offers) }
+        Self { offers, plugins, ..Self::default() }
     }
 
     /// Returns the number of built-in devices for each resource. Built-in devices are the GPUs that
@@ -238,7 +233,7 @@ mod tests {
     fn gpus(ids: &[&str]) -> Devices {
         let ids = ids.iter().map(|id| (*id).to_owned()).collect();
         let pools = [("nvidia.com/gpu".to_owned(), Pool { driver: offer::NVIDIA, ids })];
-        Devices::new(Offers { pools: pools.into(), nvidia: true })
+        Devices { offers: Offers { pools: pools.into(), nvidia: true }, ..Devices::default() }
     }
 
     fn pod(uid: &str, count: u32) -> Pod {

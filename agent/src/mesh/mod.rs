@@ -180,7 +180,10 @@ impl Mesh {
                  agent's Unix socket; see the agent's log"
             );
         }
-        Ok(Mount::without_propagation(&self.directory, DIRECTORY.into(), true))
+        Ok(Mount {
+            read_only: true,
+            ..Mount::without_propagation(&self.directory, DIRECTORY.into())
+        })
     }
 
     async fn serve_proxy_socket(&self) {

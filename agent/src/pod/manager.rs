@@ -94,6 +94,16 @@ pub struct Manager {
     cancel: CancellationToken,
 }
 
+/// The reason why a pod that has containers or files on this node no longer exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OrphanCause {
+    /// The pod or its manifest was deleted.
+    Deletion,
+    /// The cluster was restored from a backup that lacks the pod. The pod's running containers get
+    /// their grace period to stop.
+    Restore,
+}
+
 impl Manager {
     /// Creates the pod manager, which starts a worker task for each pod of this node. Through
     /// `runtime_tx`, it reports whether the container runtime is unavailable. The caller notifies
@@ -295,8 +305,9 @@ impl Manager {
         // has stopped. So the old pod must already be known.
         let orphan_uids: Vec<String> =
             self.containers_by_pod.keys().filter(|uid| !pod_exists(uid)).cloned().collect();
+        let cause = if is_restored { OrphanCause::Restore } else { OrphanCause::Deletion };
         for uid in orphan_uids {
-            self.remove_orphan(uid, is_restored);
+            self.remove_orphan(uid, cause);
         }
         if let Some(revision) = revision {
             restores::save_revision(&self.ctx, revision);
@@ -375,7 +386,7 @@ impl Manager {
         let outdated_uids: Vec<String> =
             self.containers_by_pod.keys().filter(is_outdated).cloned().collect();
         for uid in outdated_uids {
-            self.remove_orphan(uid, false);
+            self.remove_orphan(uid, OrphanCause::Deletion);
         }
     }
 
@@ -579,16 +590,13 @@ impl Manager {
         let pods_with_files = tokio::task::spawn_blocking(move || ctx.config.pods_with_files());
         pod_uids.extend(pods_with_files.await.unwrap_or_default());
         for uid in pod_uids {
-            self.remove_orphan(uid, false);
+            self.remove_orphan(uid, OrphanCause::Deletion);
         }
     }
 
     /// Starts a worker that removes the containers and files of a pod. The pod is no longer in the
     /// API. Does nothing if the pod already has a worker.
-    ///
-    /// `is_restored` is true if the pod is missing because the cluster was restored from a backup.
-    /// In that case, its running containers get their grace period to stop.
-    fn remove_orphan(&mut self, uid: String, is_restored: bool) {
+    fn remove_orphan(&mut self, uid: String, cause: OrphanCause) {
         if uid.is_empty() || self.workers.get(&uid).is_some() {
             return;
         }
@@ -597,7 +605,10 @@ impl Manager {
         let namespace = &pod.metadata.namespace;
         let name = &pod.metadata.name;
         info!(uid, namespace, name, "pod is not in the API, removing its containers and files");
-        if is_restored && !is_static_uid(&uid) && containers.iter().any(Container::is_running) {
+        if cause == OrphanCause::Restore
+            && !is_static_uid(&uid)
+            && containers.iter().any(Container::is_running)
+        {
             pod = vanished::mark_as_terminating(&self.ctx, pod);
         }
         self.ctx.devices.ends(&uid);

@@ -131,10 +131,10 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Creates a bind mount without mount propagation.
-    pub(crate) fn without_propagation(source: &Path, target: String, read_only: bool) -> Self {
+    /// Creates a writable bind mount without mount propagation.
+    pub(crate) fn without_propagation(source: &Path, target: String) -> Self {
         let source = source.to_string_lossy().into_owned();
-        Self { source, target, read_only, propagation: Propagation::Private }
+        Self { source, target, read_only: false, propagation: Propagation::Private }
     }
 }
 

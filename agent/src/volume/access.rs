@@ -103,7 +103,10 @@ impl VolumesSetUpByDrivers {
                     // Pass the block device as a mount. A privileged container gets all devices of
                     // the host, and they would replace a device that Skiff adds at the same path,
                     // such as `/dev/xvda`. They do not replace a mount.
-                    spec.mounts.push(Mount::without_propagation(&ready.path, target, read_only));
+                    spec.mounts.push(Mount {
+                        read_only,
+                        ..Mount::without_propagation(&ready.path, target)
+                    });
                 } else {
                     let permissions = if read_only { "r" } else { "rwm" };
                     spec.devices.push(DeviceRequest::for_device_file(
@@ -185,7 +188,7 @@ mod tests {
             ("/pod/volumes/e", "/db/e", None),
             ("/pod/etc-hosts", "/etc/hosts", None),
         ] {
-            let mount = Mount::without_propagation(Path::new(source), target.into(), false);
+            let mount = Mount::without_propagation(Path::new(source), target.into());
             let volume = volume_shown_by(&mount, &pod, container, Path::new("/pod/subpaths"));
             assert_eq!(volume.as_deref(), expected, "{target}");
         }
@@ -208,7 +211,8 @@ mod tests {
         };
 
         for (source, target) in [(volume.join("file"), "file"), (volume.clone(), "directory")] {
-            let mut mount = Mount::without_propagation(&source, "/data".into(), true);
+            let mut mount =
+                Mount { read_only: true, ..Mount::without_propagation(&source, "/data".into()) };
             let bind_target = dir.path().join(target);
             // A restarted container gets the same bind mount again.
             for mount in [&mut mount.clone(), &mut mount] {

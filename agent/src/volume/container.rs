@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::{Container, VolumeMount};
 
 use super::lab_mounts::{self, MountPart};
+use super::subpath::IfMissing;
 use super::{NoMount, Prepared, Volumes, mounts, run_blocking, subpath};
 use crate::env::{EnvError, expand, variable_value};
 use crate::layout::Layout;
@@ -112,12 +113,14 @@ async fn prepare_mount(
     bind_target: PathBuf,
 ) -> std::io::Result<Mount> {
     let MountPart { volume, sub_path, .. } = part;
-    let create = is_projection || !volume.read_only;
+    let if_missing =
+        if is_projection || !volume.read_only { IfMissing::Create } else { IfMissing::Fail };
     let is_recursive = is_recursive_read_only(mount);
     let source = if part.is_protected {
         bind_protected_part(part, bind_target).await?
     } else {
-        prepare_mount_source(volume, sub_path.clone(), create, is_recursive, bind_target).await?
+        prepare_mount_source(volume, sub_path.clone(), if_missing, is_recursive, bind_target)
+            .await?
     };
     let requested_propagation = match mount.mount_propagation.as_deref() {
         Some("HostToContainer") => Propagation::HostToContainer,
@@ -204,7 +207,7 @@ fn expand_sub_path_expr(expression: &str, env: &[(String, String)]) -> Result<St
 async fn prepare_mount_source(
     volume: &Prepared,
     sub: Option<String>,
-    create: bool,
+    if_missing: IfMissing,
     is_recursively_read_only: bool,
     bind_target: PathBuf,
 ) -> std::io::Result<PathBuf> {
@@ -214,7 +217,7 @@ async fn prepare_mount_source(
     let root = volume.path.clone();
     run_blocking(move || {
         match sub {
-            Some(sub) => subpath::bind_sub_path(&root, Path::new(&sub), &bind_target, create)?,
+            Some(sub) => subpath::bind_sub_path(&root, Path::new(&sub), &bind_target, if_missing)?,
             None => subpath::bind_whole_volume(&root, &bind_target)?,
         }
         if is_recursively_read_only {

@@ -23,6 +23,7 @@ use skiff_api::pod::spec;
 
 pub(crate) use super::first_copy::CopySource;
 use super::mounts::{RESPONSE_TIMEOUT, run_with_hang_timeout};
+use super::subpath::IfMissing;
 use super::{first_copy, hidden_files, image, subpath};
 use crate::runtime::Mount;
 
@@ -194,7 +195,7 @@ impl ContainerMountTable {
                 let parent = subpath::open_path_inside_root(
                     directory.host_path_of_claim_mount(),
                     parent,
-                    false,
+                    IfMissing::Fail,
                 )?;
                 subpath::descriptor_path(&parent).join(name).read_link()
             })?;
@@ -324,7 +325,12 @@ impl ClaimDirectory {
         let [source, target] = [host_path, target].map(|path| path.to_string_lossy().into_owned());
         let mount = Mount { source, target, ..self.claim_mount };
         let bind = move |place: &Path| {
-            subpath::bind_sub_path(self.host_path_of_claim_mount(), &self.sub_path, place, false)
+            subpath::bind_sub_path(
+                self.host_path_of_claim_mount(),
+                &self.sub_path,
+                place,
+                IfMissing::Fail,
+            )
         };
         run_with_hang_timeout(host_path, RESPONSE_TIMEOUT, bind).await.map(|()| mount)
     }
@@ -367,7 +373,8 @@ mod tests {
                 "containers": [{"name": "c", "volumeMounts": [mount]}],
                 "volumes": [volume],
             }));
-            let mounts = [Mount::without_propagation(Path::new("/v"), "/db".into(), read_only)];
+            let mounts =
+                [Mount { read_only, ..Mount::without_propagation(Path::new("/v"), "/db".into()) }];
             let table =
                 ContainerMountTable::for_container(&pod, &spec(&pod).containers[0], &mounts);
             let is_stored =
@@ -389,7 +396,7 @@ mod tests {
             "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "v"}}, {"name": "e"}],
         }));
         let mounts =
-            ["/db", "/db/e"].map(|path| Mount::without_propagation(dir.path(), path.into(), false));
+            ["/db", "/db/e"].map(|path| Mount::without_propagation(dir.path(), path.into()));
         let table =
             ContainerMountTable::for_container(&pod, &spec(&pod).containers[0], &mounts).unwrap();
         for path in ["/", "/db/", "/dbx/a", "/db/e", "/db/e/a", "/db/../a"] {

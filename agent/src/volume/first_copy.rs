@@ -34,7 +34,7 @@ use skiff_util::files::remove_tree;
 
 use super::archive;
 use super::ownership::{apply_group_recursively, ignore_refused_change};
-use super::subpath::{descriptor_path, open_path_inside_root};
+use super::subpath::{IfMissing, descriptor_path, open_path_inside_root};
 use crate::error::ignore_error_kind;
 
 /// This extended attribute marks a directory that has already received an image's files from Skiff.
@@ -94,7 +94,7 @@ impl ImageCopyRecord {
 /// container that mounts the claim read-only.
 pub(super) fn needs_files_from_image(root: &Path, sub: &Path, may_write: bool) -> io::Result<bool> {
     let Some((parent, name)) = sub.parent().zip(sub.file_name()) else { return Ok(false) };
-    let parent = match open_path_inside_root(root, parent, false) {
+    let parent = match open_path_inside_root(root, parent, IfMissing::Fail) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
         parent => parent?,
     };
@@ -108,7 +108,7 @@ pub(super) fn needs_files_from_image(root: &Path, sub: &Path, may_write: bool) -
 /// Returns whether the extended attribute of `root`/`sub` says that its files were copied from
 /// `source`.
 pub(super) fn is_copied_from(root: &Path, sub: &Path, source: &Path) -> io::Result<bool> {
-    let dir = open_path_inside_root(root, sub, false)?;
+    let dir = open_path_inside_root(root, sub, IfMissing::Fail)?;
     let mut attribute = [0; libc::PATH_MAX as usize];
     let length = getxattr(descriptor_path(&dir), FILLED_ATTRIBUTE, &mut attribute)?;
     Ok(attribute[..length] == *source.as_os_str().as_bytes())
@@ -117,7 +117,7 @@ pub(super) fn is_copied_from(root: &Path, sub: &Path, source: &Path) -> io::Resu
 /// Returns whether Skiff copied files from the image `image_id` into `root`/`sub` when that
 /// directory was new. Returns `false` if the directory has no record of that.
 pub(super) fn is_from_image(root: &Path, sub: &Path, image_id: &str) -> io::Result<bool> {
-    let dir = File::from(open_path_inside_root(root, sub, false)?);
+    let dir = File::from(open_path_inside_root(root, sub, IfMissing::Fail)?);
     Ok(ImageCopyRecord::read(&dir).is_some_and(|record| record.image_id == image_id))
 }
 
@@ -132,7 +132,7 @@ pub(super) fn ensure_image_files_copied(
     is_source_intact: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     let Some((parent, name)) = sub.parent().zip(sub.file_name()) else { return Ok(()) };
-    let parent = File::from(open_path_inside_root(root, parent, true)?);
+    let parent = File::from(open_path_inside_root(root, parent, IfMissing::Create)?);
     let dir = descriptor_path(&parent).join(name);
     let lock_path = sibling_path(&dir, "lock");
     let staging = sibling_path(&dir, "copy");

@@ -205,7 +205,10 @@ fn plan_log_mounts(
         let is_target_free =
             mounts.iter().chain(planned_mounts).all(|mount| mount.target != target);
         if is_target_free {
-            log_mounts.push((Mount::without_propagation(source, target, true), needed.to_owned()));
+            log_mounts.push((
+                Mount { read_only: true, ..Mount::without_propagation(source, target) },
+                needed.to_owned(),
+            ));
         }
     };
     for mount in mounts {
@@ -260,8 +263,10 @@ mod tests {
         let shared_memory = logs_dir.join("shm");
         fs::create_dir_all(&shared_memory).unwrap();
         crate::volume::mounts::ensure_tmpfs(&shared_memory, "mode=777").unwrap();
-        let mut mounts =
-            vec![Mount::without_propagation(Path::new(DOCKER_LOGS), DOCKER_LOGS.into(), true)];
+        let mut mounts = vec![Mount {
+            read_only: true,
+            ..Mount::without_propagation(Path::new(DOCKER_LOGS), DOCKER_LOGS.into())
+        }];
 
         let pod_dir = root.path().join("pods/u");
         prepare_shared_mounts_and_log_access(&mut mounts, &pod_dir, Some(logs_dir)).await.unwrap();

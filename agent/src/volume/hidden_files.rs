@@ -19,7 +19,7 @@ use std::time::{Duration, Instant, SystemTime};
 use rustix::fs::OFlags;
 
 use super::first_copy::{ImageCopyRecord, open_no_follow};
-use super::subpath::{descriptor_path, open_path_inside_root};
+use super::subpath::{IfMissing, descriptor_path, open_path_inside_root};
 
 /// The time limit for searching an image for files that a mounted volume hides. The limit is needed
 /// because the container's start waits for this search.
@@ -41,7 +41,7 @@ pub(super) fn find_image_file_hidden_by_volume(
     image_dir: &Path,
     mounted: &[PathBuf],
 ) -> io::Result<Option<PathBuf>> {
-    let claim_dir = File::from(open_path_inside_root(root, sub, false)?);
+    let claim_dir = File::from(open_path_inside_root(root, sub, IfMissing::Fail)?);
     let filled_at = ImageCopyRecord::read(&claim_dir).map(|record| record.filled_at);
     let search = HiddenFileSearch { image_dir, mounted, filled_at, started_at: Instant::now() };
     search.search_directory(&claim_dir, Path::new(""))

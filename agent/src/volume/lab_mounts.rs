@@ -167,7 +167,10 @@ mod tests {
 
     #[test]
     fn the_mounts_of_the_spec_hide_inner_mounts() {
-        let mount = |target: &str| Mount::without_propagation(Path::new("/a"), target.into(), true);
+        let mount = |target: &str| Mount {
+            read_only: true,
+            ..Mount::without_propagation(Path::new("/a"), target.into())
+        };
         let mut mounts = ["/host", "/host/proc", "/host/var"].map(mount).to_vec();
         let inner = ["/host/proc", "/host/sys", "/host/var/log"];
         add_unless_hidden(&mut mounts, inner.map(|path| ("/host".into(), mount(path))).into());

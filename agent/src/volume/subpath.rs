@@ -27,15 +27,22 @@ use super::mounts::{ensure_dir, in_host_namespace, unmount};
 /// bit, which the real files never have.
 pub(super) const MOUNT_POINT_MODE_BIT: u32 = 0o1000;
 
-/// Bind-mounts `root`/`sub` at `target`. If `create` is true and `sub` does not exist, it is
-/// created as a directory.
+/// Says what happens if a path inside a volume does not exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfMissing {
+    /// The path is created as a directory, together with its parents.
+    Create,
+    Fail,
+}
+
+/// Bind-mounts `root`/`sub` at `target`.
 pub(super) fn bind_sub_path(
     root: &Path,
     sub: &Path,
     target: &Path,
-    create: bool,
+    if_missing: IfMissing,
 ) -> io::Result<()> {
-    bind_opened_file(target, MsFlags::MS_REC, || open_path_inside_root(root, sub, create))
+    bind_opened_file(target, MsFlags::MS_REC, || open_path_inside_root(root, sub, if_missing))
 }
 
 /// Creates a mount point for `source` at `root`/`sub`, as a file or directory. This is safe only if
@@ -44,7 +51,7 @@ pub(super) fn ensure_mount_point(root: &Path, sub: &Path, source: &Path) -> io::
     in_host_namespace(|| {
         // Create the mount point itself if it is a directory, and otherwise only its parents.
         let dir_to_create = if source.is_dir() { sub } else { sub.parent().unwrap_or(sub) };
-        open_path_inside_root(root, dir_to_create, true)?;
+        open_path_inside_root(root, dir_to_create, IfMissing::Create)?;
         let mode = MOUNT_POINT_MODE_BIT | 0o644;
         match File::options().write(true).create_new(true).mode(mode).open(root.join(sub)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -66,7 +73,7 @@ pub(super) fn bind_without_inner_mounts(
     target: &Path,
 ) -> io::Result<()> {
     bind_opened_file(target, MsFlags::empty(), || match sub {
-        Some(sub) => open_path_inside_root(root, sub, false),
+        Some(sub) => open_path_inside_root(root, sub, IfMissing::Fail),
         None => open_root(root),
     })
 }
@@ -88,7 +95,7 @@ pub(super) fn read_file_start(root: &Path, sub: &Path, bytes: usize) -> io::Resu
 
 /// Opens the file or directory `root`/`sub` for reading, without leaving `root`.
 pub(super) fn open_to_read(root: &Path, sub: &Path) -> io::Result<File> {
-    let handle = open_path_inside_root(root, sub, false)?;
+    let handle = open_path_inside_root(root, sub, IfMissing::Fail)?;
     let opened = descriptor_path(&handle);
     let metadata = fs::metadata(&opened)?;
     // Reading a pipe or device could block or have side effects.
@@ -146,8 +153,12 @@ fn create_mount_point_of_type(target: &Path, is_dir: bool) -> io::Result<()> {
     if is_dir { ensure_dir(target, 0o750) } else { File::create(target).map(drop) }
 }
 
-/// Opens `root`/`sub` without leaving `root`. If `create` is true, missing directories are created.
-pub(super) fn open_path_inside_root(root: &Path, sub: &Path, create: bool) -> io::Result<OwnedFd> {
+/// Opens `root`/`sub` without leaving `root`.
+pub(super) fn open_path_inside_root(
+    root: &Path,
+    sub: &Path,
+    if_missing: IfMissing,
+) -> io::Result<OwnedFd> {
     let parts = sub.components().filter(|part| !matches!(part, Component::CurDir));
     let parts: Vec<_> = parts
         .map(|part| match part {
@@ -175,7 +186,7 @@ pub(super) fn open_path_inside_root(root: &Path, sub: &Path, create: bool) -> io
         // Resolve the whole path from the volume's root each time, because a symbolic link may
         // point to a parent directory within the volume.
         current = match openat2(&root, path.as_path(), how) {
-            Err(Errno::ENOENT) if create => {
+            Err(Errno::ENOENT) if if_missing == IfMissing::Create => {
                 match mkdirat(&current, part, Mode::from_bits_truncate(0o700)) {
                     // Another container with the same `subPath` may have just created the
                     // directory.
@@ -263,8 +274,9 @@ mod tests {
             ("new/deep", true, true),
         ];
         for (sub, create, works) in cases {
+            let if_missing = if create { IfMissing::Create } else { IfMissing::Fail };
             assert_eq!(
-                open_path_inside_root(&root, Path::new(sub), create).is_ok(),
+                open_path_inside_root(&root, Path::new(sub), if_missing).is_ok(),
                 works,
                 "{sub}, create {create}"
             );

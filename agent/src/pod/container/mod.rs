@@ -144,7 +144,10 @@ pub fn sandbox(
     let mut args = Vec::new();
     let mut cap_add = Vec::new();
     if let Some(netns) = netns_to_join {
-        mounts.push(Mount::without_propagation(netns, SANDBOX_NETNS_PATH.into(), true));
+        mounts.push(Mount {
+            read_only: true,
+            ..Mount::without_propagation(netns, SANDBOX_NETNS_PATH.into())
+        });
         args.push(SANDBOX_NETNS_PATH.to_owned());
         cap_add.push("SYS_ADMIN".to_owned());
     }
@@ -500,8 +503,9 @@ fn is_safe_app_armor_profile_name(name: &str) -> bool {
 /// such a file, the volume takes precedence.
 fn container_mounts(container: &Container, inputs: &Inputs<'_>) -> Vec<Mount> {
     let mut mounts = inputs.volumes.clone();
-    let file_mount = |source: &Path, target, read_only| {
-        Mount::without_propagation(source, normalize_mount_path(target), read_only)
+    let file_mount = |source: &Path, target, read_only| Mount {
+        read_only,
+        ..Mount::without_propagation(source, normalize_mount_path(target))
     };
     let termination_path =
         container.termination_message_path.as_deref().unwrap_or(DEFAULT_TERMINATION_MESSAGE_PATH);

@@ -55,6 +55,14 @@ const DISRUPTION_TARGET: &str = "DisruptionTarget";
 /// The reason of the condition `DisruptionTarget` if the node itself terminates the pod.
 const TERMINATION_BY_KUBELET: &str = "TerminationByKubelet";
 
+/// The list of the pod's spec that a container is in.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ContainerKind {
+    Init,
+    Main,
+    Ephemeral,
+}
+
 /// Whether the agent, and not another client, maintains pod conditions of this type.
 pub(super) fn is_agent_condition(condition: &PodCondition) -> bool {
     matches!(
@@ -227,10 +235,10 @@ impl StatusBuilder<'_> {
             old.container_statuses.is_some() || !self.observed.containers.is_empty();
         if !is_rejected && (self.outcome.is_none() || has_containers) {
             for container in spec.init_containers.iter().flatten() {
-                init_statuses.push(self.container_status(container, true));
+                init_statuses.push(self.container_status(container, ContainerKind::Init));
             }
             for container in &spec.containers {
-                main_statuses.push(self.container_status(container, false));
+                main_statuses.push(self.container_status(container, ContainerKind::Main));
             }
         }
         if is_finished {
@@ -244,7 +252,7 @@ impl StatusBuilder<'_> {
         let ephemeral_statuses = ephemeral_containers.map(|container| ContainerStatus {
             ready: false,
             started: None,
-            ..self.container_status(&container, false)
+            ..self.container_status(&container, ContainerKind::Ephemeral)
         });
 
         let lists = [init_statuses, main_statuses, ephemeral_statuses.collect()];
@@ -461,8 +469,9 @@ impl StatusBuilder<'_> {
         }
     }
 
-    /// Computes the status of one container. `is_init` tells whether it is an init container.
-    fn container_status(&self, container: &Container, is_init: bool) -> ContainerStatus {
+    /// Computes the status of one container.
+    fn container_status(&self, container: &Container, kind: ContainerKind) -> ContainerStatus {
+        let is_init = kind == ContainerKind::Init;
         let latest = self.observed.latest(&container.name);
 
         // A user may have removed the container from the runtime. For an init container, or for a

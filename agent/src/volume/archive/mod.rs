@@ -58,14 +58,20 @@ struct DirectoryOpener<'a> {
     last_opened: Option<(Vec<u8>, OwnedFd)>,
 }
 
+/// Says what a [`DirectoryOpener`] does about directories that do not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfMissing {
+    Create,
+    Fail,
+}
+
 impl<'a> DirectoryOpener<'a> {
     fn new(root: &'a File) -> Self {
         Self { root, last_opened: None }
     }
 
-    /// Opens the directory `path`, which must contain no `..` and must end with a slash. If
-    /// `create` is true, missing directories are created.
-    fn open(&mut self, path: &[u8], create: bool) -> io::Result<BorrowedFd<'_>> {
+    /// Opens the directory `path`, which must contain no `..` and must end with a slash.
+    fn open(&mut self, path: &[u8], if_missing: IfMissing) -> io::Result<BorrowedFd<'_>> {
         let (opened_length, mut current_dir) = match self.last_opened.take() {
             Some((last, dir)) if path.starts_with(&last) => (last.len(), dir),
             _ => (0, OwnedFd::from(self.root.try_clone()?)),
@@ -73,7 +79,7 @@ impl<'a> DirectoryOpener<'a> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         for name in path_components(&path[opened_length..]) {
             current_dir = match openat(&current_dir, name, flags, Mode::empty()) {
-                Err(Errno::NOENT) if create => {
+                Err(Errno::NOENT) if if_missing == IfMissing::Create => {
                     mkdirat(&current_dir, name, Mode::from_raw_mode(0o755))?;
                     openat(&current_dir, name, flags, Mode::empty())?
                 }

@@ -14,7 +14,7 @@ use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamp
 use tar::EntryType;
 
 use super::header::{ArchiveMember, NANOS_PER_SECOND, skip_padding};
-use super::{DirectoryOpener, error_with_path, is_preserved_attribute, path_components};
+use super::{DirectoryOpener, IfMissing, error_with_path, is_preserved_attribute, path_components};
 
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// The interval in bytes for flushing an unpacked file. After each interval, the kernel is asked to
@@ -113,11 +113,11 @@ pub(super) fn unpack_tar(
         let (parent, name) = split_parent_and_name(&member.path).map_err(failed)?;
         if member.kind.is_dir() {
             let path = [parent.as_slice(), name, b"/"].concat();
-            directories.open(&path, true).map_err(failed)?;
+            directories.open(&path, IfMissing::Create).map_err(failed)?;
             pending_dirs.push((path, member));
             continue;
         }
-        let dir = directories.open(&parent, true).map_err(failed)?;
+        let dir = directories.open(&parent, IfMissing::Create).map_err(failed)?;
         match create_file_from_archive(&member, dir, name, root, input, error_policy) {
             // If a file is listed twice on its command line, GNU tar stores a hard link from the
             // file to itself. Ignore that link.
@@ -135,7 +135,7 @@ pub(super) fn unpack_tar(
     error_policy(fchown(root, Some(before.uid()), None))?;
     error_policy(root.set_permissions(before.permissions()))?;
     for (path, member) in &pending_dirs {
-        let dir = directories.open(path, false)?;
+        let dir = directories.open(path, IfMissing::Fail)?;
         set_metadata(member, dir, b".", error_policy)
             .map_err(|error| error_with_path(path, &error))?;
     }
@@ -182,7 +182,7 @@ fn create_file_from_archive(
             let (parent, target_name) = split_parent_and_name(&member.link)?;
             let mut directories = DirectoryOpener::new(root);
             fs::linkat(
-                directories.open(&parent, false)?,
+                directories.open(&parent, IfMissing::Fail)?,
                 target_name,
                 dir,
                 name,

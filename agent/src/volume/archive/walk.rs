@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use tar::EntryType;
 
 use super::header::{ArchiveMember, NANOS_PER_SECOND};
-use super::{DirectoryOpener, error_with_path, is_preserved_attribute};
+use super::{DirectoryOpener, IfMissing, error_with_path, is_preserved_attribute};
 
 /// The kernel's size limit for the value of an extended attribute, and for the list of a file's
 /// attribute names.
@@ -56,7 +56,7 @@ pub(super) fn walk(root: &File, visitor: &mut dyn Visitor) -> io::Result<()> {
         Walk { visitor, pending_dirs: vec![b"./".to_vec()], first_paths: HashMap::new() };
     while let Some(path) = walk.pending_dirs.pop() {
         let with_path = |error| error_with_path(&path, &error);
-        match directories.open(&path, false) {
+        match directories.open(&path, IfMissing::Fail) {
             Ok(dir) => walk.visit_directory(&File::from(dir.try_clone_to_owned()?), &path)?,
             Err(error) if is_directory_gone(&error) => {
                 walk.visitor.notice_change().map_err(with_path)?;

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant, SystemTime};
 use super::header::ArchiveMember;
 use super::pack::TarArchiveWriter;
 use super::walk::{Entry, Stamp, Visitor, changed_error, descriptor_path, open_handle, walk};
-use super::{DirectoryOpener, error_with_path};
+use super::{DirectoryOpener, IfMissing, error_with_path};
 use mappings::Mappings;
 use spool::{Slot, Spool};
 
@@ -187,7 +187,7 @@ impl Record {
         let path = &self.member.path;
         let name_start = path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
         let (dir, name) = path.split_at(name_start);
-        let handle = directories.open(dir, false).and_then(|dir| open_handle(dir, name));
+        let handle = directories.open(dir, IfMissing::Fail).and_then(|dir| open_handle(dir, name));
         let handle = handle.map_err(|_| no_room_error())?;
         let check_unchanged = || match Stamp::of(&handle.metadata()?) == self.stamp {
             true => Ok(()),
