@@ -84,8 +84,8 @@ pub(super) enum ImageSource {
     Node,
     /// The image is a copy of an image that the user built or loaded on another node.
     CopyOfOwn,
-    /// The image was either copied from another node or imported by the user. Skiff 0.1.4 did not
-    /// write to `images.json` which of the two happened.
+    /// The image was either copied from another node or imported by the user. An entry of
+    /// `images.json` without the field for loaded images does not tell which of the two happened.
     NodeOrLoaded,
     Registry,
     Loaded,

@@ -87,7 +87,7 @@ impl Layout {
     }
 
     /// Returns the UIDs of pods that have a directory in the kubelet's directory, but none in
-    /// `data_dir`. An older version of Skiff can leave such directories behind.
+    /// `data_dir`. Such a directory is left if a pod's files were removed without it.
     pub(crate) fn stray_pods(&self, data_dir: &Path) -> Vec<String> {
         let dirs = if self.has_kubelet() { Vec::new() } else { list_dir(&self.pods()) };
         let uids = dirs.iter().filter_map(|dir| dir.file_name()?.to_str());

@@ -277,8 +277,8 @@ fn is_set_by_others(node: &Node, label: &str) -> bool {
             fields
                 .is_some_and(|fields| fields.0["f:metadata"][map].get(format!("f:{key}")).is_some())
         };
-        // Agents of earlier releases used other names as their field manager. They are recognized
-        // by this annotation, which only an agent writes.
+        // A stored Node may list the agent under another manager's name. Such an entry is
+        // recognized by this annotation, which only an agent writes.
         let is_agent = entry.manager.as_deref() == Some("kubelet")
             || manages("f:annotations", LOCAL_VOLUMES_DIR);
         manages("f:labels", label) && !is_agent

@@ -78,8 +78,8 @@ pub(super) fn should_restart_after_exit(
     // the restart policy and the exit code decide as usual.
     let is_restart_requested =
         observed.kill_request(attempt).is_some() && !observed.has_failed_hook(attempt);
-    // An agent of an earlier release keeps no record of the kill on disk. But the status that it
-    // has written shows that the container is waiting for its restart.
+    // After a restart of the agent, the record of the kill may be missing, for example because the
+    // disk was full. But the pod's status shows that the container is waiting for its restart.
     let is_stopped_for_restart = is_restart_requested || status_shows_pending_restart(pod, attempt);
 
     // With the restart policy `Never`, a container that the agent has killed restarts only if its

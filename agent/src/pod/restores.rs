@@ -14,8 +14,8 @@ use skiff_api::restore::is_leap;
 use super::context::Context;
 
 /// The file in which the agent saves the cluster's `resourceVersion` after it has listed its pods.
-/// The path is relative to the data directory. Every release of Skiff deletes `agent/shared` when
-/// it purges its data, so even an older release will not leave this file behind.
+/// The path is relative to the data directory. A purge of the data deletes `agent/shared` as a
+/// whole, and so this file too.
 const SAVED_REVISION_FILE: &str = "agent/shared/revision";
 /// The timeout of the agent's request for the cluster's revision. The pod manager handles no pods
 /// while it waits.
@@ -38,8 +38,8 @@ pub(super) async fn fetch_cluster_revision(ctx: &Context) -> Option<u64> {
 /// Returns whether the cluster was restored from a backup since the agent last listed its pods. A
 /// restore shows as a very large jump from the saved revision to the current `revision`.
 ///
-/// No revision may have been saved, for example because an older version of the agent ran before.
-/// In that case, any restore since the cluster was created counts.
+/// The file with the saved revision may be missing. In that case, any restore since the cluster was
+/// created counts.
 pub(super) fn was_restored_since_last_list(ctx: &Context, revision: u64) -> bool {
     let file = ctx.config.data_dir.join(SAVED_REVISION_FILE);
     let read_saved_revision = || -> Option<(u64, Duration)> {

@@ -141,8 +141,8 @@ fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> anyhow::Result<Pod> 
         Err(error) => error,
     };
 
-    // Released versions of Skiff run a manifest that is valid only as YAML 1.2. An upgrade must not
-    // stop such a pod.
+    // A manifest that is valid only as YAML 1.2 is accepted too. Its pod may already be running,
+    // and would be stopped if the manifest were rejected.
     if let Ok(pod) = to_pod(skiff_text::yaml::read_as_1_2(&text)) {
         warn!(
             file = %file.display(),

@@ -76,8 +76,8 @@ pub(crate) fn has_own_network_stack(handler: &str) -> bool {
 /// - Its name is not the name that Skiff would give to a container with these labels.
 /// - Its image is not the image in the label [`CREATED_FROM`].
 ///
-/// One of them alone is not enough, because users can rename containers, and older agents did not
-/// write that label.
+/// One of them alone is not enough, because users can rename containers, and an adopted container
+/// may lack that label.
 pub(super) fn has_only_inherited_labels(
     name: &str,
     image: &str,
@@ -121,9 +121,9 @@ mod tests {
         for (case, name, created_from, expected) in [
             ("original", "/skiff_i_c_p_ns_u_0", "image", false),
             ("renamed", "/web", "image", false),
-            ("of a released agent", "skiff_i_c_p_ns_u_0", "", false),
+            ("without the label", "skiff_i_c_p_ns_u_0", "", false),
             ("copy", "/web", "other", true),
-            ("copy of a released agent's", "/web", "", true),
+            ("copy without the label", "/web", "", true),
             ("copy named after the original", "/skiff_i_c_p_ns_u_0-copy", "other", true),
         ] {
             let labels =

@@ -74,7 +74,7 @@ impl NodeCertificateCheck {
 }
 
 /// Handles `GET /checksRevocations`. `skiff kubeconfig revoke` uses the path to find the agents
-/// that have not been upgraded, because those answer with a 404.
+/// that check no revocations. An agent of Skiff 0.1.6 answers with a 404.
 pub(super) async fn serve_checks_revocations() -> &'static str {
     "true"
 }

@@ -119,7 +119,8 @@ impl Shutdown {
         cancel.cancelled().await;
     }
 
-    /// Removes the logind settings that an earlier agent wrote while graceful shutdown was enabled.
+    /// Removes the logind settings that an earlier run of the agent wrote while graceful shutdown
+    /// was enabled.
     async fn remove_logind_settings(&self) {
         match self.drop_in.remove() {
             Ok(false) => {}

@@ -114,13 +114,13 @@ impl Drivers {
                 ready.is_volume_still_set_up().await.then(|| ready.to_prepared_volume())
             }
             Some(_) => None,
-            // No file describes a driver's set-up of this volume. An older version of the agent may
-            // still have set it up, because such versions left only a symbolic link to the volume.
-            // Look for that link.
+            // No file describes a driver's set-up of this volume. The volume of an adopted pod may
+            // still be set up, and be marked only by a symbolic link to the volume. Look for that
+            // link.
             None => match super::find_previously_prepared(wanted.volume, wanted.pod_dir) {
-                // Ignore a link that points into the kubelet's directory, because older agents
-                // never put volumes there. Such a link means that the current agent has lost its
-                // file about this volume. The volume may no longer be mounted at that path.
+                // Ignore a link that points into the kubelet's directory, because every volume
+                // there has a file about its set-up. Such a link means that the agent has lost that
+                // file. The volume may no longer be mounted at that path.
                 Some(earlier)
                     if earlier.path.starts_with(record::kubelet_pod_dir(wanted.pod_dir)) =>
                 {
@@ -274,8 +274,7 @@ impl Drivers {
             .await?;
         mounts::detach_and_remove_tree(&place.dir).await?;
         // First remove the symbolic link that marks the volume as set up. Only then remove the file
-        // about the driver's set-up. With the link alone, the volume would seem to come from an
-        // older version of the agent.
+        // about the driver's set-up. With the link alone, the volume would seem to be still set up.
         skiff_util::files::remove_tree(&marks::prepared_volume_marker_path(
             pod_dir,
             &record.volume,
@@ -419,8 +418,8 @@ async fn apply_fs_group_and_labels(
         if let Some(group) = group {
             // Find out whether a running pod already uses this volume. Each pod has a different
             // path to a disk or a CSI volume. So search for the PersistentVolume's name in the
-            // files that describe the pods' volumes. Older agents wrote only a symbolic link to
-            // each volume, so search those links too.
+            // files that describe the pods' volumes. An adopted pod may have only a symbolic link
+            // to each volume, so search those links too.
             let is_mounted = persistent
                 .is_some_and(|name| record::is_mounted_for_any_pod(&name, &active_pod_dirs));
             if is_mounted || super::is_set_up_for_any_pod(path, &active_pod_dirs) {

@@ -110,9 +110,9 @@ impl HiddenFileSearch<'_> {
         if let Some(filled_at) = self.filled_at {
             return Ok(modified <= filled_at);
         }
-        // It is unknown when the image's files were copied to the volume. Either release 0.1.5 did
-        // not record that time, or the file system cannot store it. Use the timestamps of the files
-        // instead.
+        // It is unknown when the image's files were copied to the volume. Either the volume's
+        // record of the copy lacks that time, or the file system cannot store it. Use the
+        // timestamps of the files instead.
         if !metadata.is_dir() && metadata.created().is_ok() {
             return Ok(!was_written_in_place(&metadata));
         }

@@ -4,8 +4,8 @@
 //! agent creates one for each of the pod's volumes outside the pod's directory.
 //!
 //! The empty file `DATA/pods/UID/temporary-volumes` allows the agent to remove the pod's `emptyDir`
-//! volumes when the pod finishes. Skiff 0.1.0 keeps these volumes until the pod is deleted, so a
-//! pod that has finished under that release lacks the file.
+//! volumes when the pod finishes. If a finished pod lacks the file, its volumes are kept until the
+//! pod is deleted, because its user may still expect their data.
 
 use std::path::{Path, PathBuf};
 
@@ -56,9 +56,9 @@ pub(super) fn mark_volumes_as_temporary(pod_dir: &Path) -> std::io::Result<()> {
     std::fs::write(pod_dir.join(TEMPORARY_VOLUMES), "")
 }
 
-/// Marks the volumes as temporary if the pod has an entry in the kubelet's directory. The releases
-/// that create this entry also remove the volumes of finished pods. Their pods lack the mark if
-/// they finish during the upgrade.
+/// Marks the volumes as temporary if the pod has an entry in the kubelet's directory. The volumes
+/// of a pod with this entry were always meant to be temporary. But an adopted pod lacks the mark if
+/// it has finished while no agent was running.
 pub(super) fn mark_volumes_if_pod_has_kubelet_dir(pod_dir: &Path) {
     if record::kubelet_pod_dir(pod_dir).exists()
         && let Err(error) = mark_volumes_as_temporary(pod_dir)

@@ -449,7 +449,7 @@ pub(crate) async fn remove_files_except_teardown_info(pod_dir: &Path) -> std::io
 }
 
 /// Removes the volumes in the directory of a finished pod. The containers' termination messages are
-/// kept. So are the `emptyDir` volumes of a pod that has finished under Skiff 0.1.0.
+/// kept. So are the `emptyDir` volumes unless they are marked as temporary (see `marks.rs`).
 pub(crate) async fn remove_volumes_of_finished_pod(pod_dir: &Path) -> std::io::Result<()> {
     let mut parts = vec![pod_dir.join("subpaths")];
     if marks::are_volumes_temporary(pod_dir) {

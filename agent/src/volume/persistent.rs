@@ -122,8 +122,8 @@ pub(crate) fn node_affinity_error(volume: &PersistentVolume, node: NodeView<'_>)
     })
 }
 
-/// Explains a refused volume if this node has a directory for it nevertheless. Skiff 0.1.0 creates
-/// such a directory for a pod whose `nodeName` is not the volume's node.
+/// Explains a refused volume if this node has a directory for it nevertheless. Such a directory has
+/// the files of a pod that once ran here, because its `nodeName` was not the volume's node.
 pub(crate) fn stranded_files_error(
     volume: &PersistentVolume,
     node: NodeView<'_>,

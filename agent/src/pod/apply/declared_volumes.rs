@@ -25,7 +25,7 @@ use crate::volume::declared::{
     ClaimDirectory, ContainerMountTable, CopySource, is_persistent_storage,
     normalize_container_path, storage_mount_at, volume_name_at,
 };
-use crate::volume::rescue::{is_from_earlier_release, is_read_only, save_mounts};
+use crate::volume::rescue::{has_unplaced_volumes, is_read_only, save_mounts};
 
 /// The reason of a warning Event about a directory that the image declares as `VOLUME`. The Event
 /// says that the directory's files are not stored on the pod's persistent volume, and can be lost.
@@ -316,7 +316,7 @@ pub(super) async fn warn_of_anonymous_volumes(ctx: &Context, pod: &Pod, containe
         if hides_storage {
             let mount = storage_mount_at(pod, &desired, &normalize_container_path(&path));
             let is_writable = mount.is_some_and(|mount| !is_read_only(pod, mount));
-            let advice = if is_writable && is_from_earlier_release(container) {
+            let advice = if is_writable && has_unplaced_volumes(container) {
                 "Skiff copies the files before it removes the container; to move them to the \
                  volume, scale the workload to 0, wait until its pods are gone, and scale it up"
                     .to_owned()
@@ -369,8 +369,8 @@ fn containers_sharing_directory<'a>(pod: &'a Pod, desired: &Spec, path: &Path) -
         .collect()
 }
 
-/// An anonymous volume of an earlier container, which may contain the user's data. Older versions
-/// of the agent leave such volumes, because they do not put an image's `VOLUME`s on the claim.
+/// An anonymous volume of an earlier container, which may contain the user's data. A container has
+/// such a volume if one of its image's `VOLUME`s was not put on the claim.
 struct OldVolume {
     /// The container to which the volume belongs.
     container: Container,

@@ -87,13 +87,13 @@ async fn a_restarted_agent_completes_an_interrupted_kill() {
 }
 
 #[tokio::test]
-async fn a_restart_that_an_earlier_release_has_reported_is_completed() {
+async fn a_restart_that_only_the_status_shows_is_completed() {
     let mut node = node_with_probed_job().await;
     node.stop_agent().await;
     let id = node.latest_container("a").await.id;
     node.runtime.exit(&id, 0);
 
-    // Version 0.1.5 writes no record to the disk, but only this status.
+    // There is no record of the stop on the disk, but only this status.
     let mut pod = node.api.get(POD).unwrap();
     let status = &mut pod["status"]["containerStatuses"][0];
     let terminated = json!({"exitCode": 0, "containerID": format!("docker://{id}")});

@@ -205,8 +205,8 @@ async fn pods_restart_while_the_api_is_unavailable() {
     panic!("it is not started again: {:?}", node.containers().await);
 }
 
-/// Pods that an older version of the agent started have no `hostname` file. Without this file,
-/// Docker cannot restart their containers.
+/// An adopted pod may have no `hostname` file. Without this file, Docker cannot restart its
+/// containers.
 #[tokio::test]
 async fn adopted_pods_get_a_missing_hostname_file() {
     for (host_network, text) in [(false, "p\n"), (true, "\n")] {

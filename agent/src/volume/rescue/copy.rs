@@ -1,5 +1,5 @@
 //! Copies the files of an anonymous Docker volume to the claim that the volume hides. If the claim
-//! cannot take the files of an earlier release's container, they are kept on the node.
+//! cannot take the files of a container whose volumes were never placed, they are kept on the node.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -42,8 +42,8 @@ pub(super) struct AnonymousVolume {
     pub(super) claim_mount: VolumeMount,
     /// The bind mount of the directory that the mount's `subPathExpr` has named, if it still exists.
     pub(super) expanded_sub_path: Option<PathBuf>,
-    /// See [`super::is_from_earlier_release`].
-    pub(super) is_from_earlier_release: bool,
+    /// See [`super::has_unplaced_volumes`].
+    pub(super) has_unplaced_volumes: bool,
 }
 
 /// The place of a rescue's copy.
@@ -77,7 +77,7 @@ impl AnonymousVolume {
         match self.copy_to_claim(pod_dir, destination).await {
             Err(error) if PERMANENT_ERRORS.contains(&error.kind()) => {
                 tracing::warn!(%error, path = ?self.path, "cannot copy a VOLUME to its claim");
-                if !self.is_from_earlier_release {
+                if !self.has_unplaced_volumes {
                     return Ok(None);
                 }
                 Ok(self.copy_to_node(pod_dir).await?.map(Saved::OnNode))
@@ -238,7 +238,7 @@ mod tests {
                 host_dir,
                 claim_mount,
                 expanded_sub_path: None,
-                is_from_earlier_release: true,
+                has_unplaced_volumes: true,
             };
             Self { pod_dir, claim, volume, _dir: dir }
         }
@@ -308,12 +308,12 @@ mod tests {
         record.write(&scene.pod_dir).await.unwrap();
 
         // A new container leaves no copy, so that a crash loop cannot fill the disk.
-        scene.volume.is_from_earlier_release = false;
+        scene.volume.has_unplaced_volumes = false;
         assert_eq!(scene.volume.save(&scene.pod_dir, Destination::Beside).await.unwrap(), None);
         let kept = data_dir_of(&scene.pod_dir).join("agent/kubelet/kept");
         assert!(!kept.exists());
 
-        scene.volume.is_from_earlier_release = true;
+        scene.volume.has_unplaced_volumes = true;
         let saved = scene.save(Destination::HiddenDirectory).await;
         let Saved::OnNode(directory) = saved else { panic!("{saved:?}") };
         assert!(directory.starts_with(kept), "{directory:?}");

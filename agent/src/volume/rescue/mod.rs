@@ -2,10 +2,10 @@
 //! of a claim, but not on the claim. As in [`super::declared`], a claim also stands for `nfs`,
 //! `hostPath` and inline `csi` volumes.
 //!
-//! A container from an earlier release can keep an image's `VOLUME` in an anonymous volume, even if
-//! its path is below the mount point of a claim. Docker deletes that volume with its container,
-//! although the user expects the files on the claim. A rescue never overwrites a file, and is safe
-//! to repeat.
+//! A container that lacks the label `skiff.volumes-placed` can keep an image's `VOLUME` in an
+//! anonymous volume, even if its path is below the mount point of a claim. Docker deletes that
+//! volume with its container, although the user expects the files on the claim. A rescue never
+//! overwrites a file, and is safe to repeat.
 //!
 //! The rescue needs the pod's mounts, but `skiff down` cannot ask the API server for them. So the
 //! agent saves the mounts in `DATA/pods/UID/mounts.json` when it adopts a pod.
@@ -136,7 +136,7 @@ impl<'a> Rescuer<'a> {
                 host_dir,
                 claim_mount: mount.clone(),
                 expanded_sub_path,
-                is_from_earlier_release: is_from_earlier_release(container),
+                has_unplaced_volumes: has_unplaced_volumes(container),
             });
         }
         Ok(found)
@@ -175,9 +175,10 @@ impl<'a> Rescuer<'a> {
     }
 }
 
-/// Whether an earlier release has created `container`. Only the files of such a container are kept
-/// on the node, because each restart of a new container would add another copy there.
-pub(crate) fn is_from_earlier_release(container: &Container) -> bool {
+/// Whether `container` was created without an attempt to put its image's `VOLUME`s on the pod's
+/// volumes, as by Skiff 0.1.6. Only the files of such a container are kept on the node, because
+/// each restart of a new container would add another copy there.
+pub(crate) fn has_unplaced_volumes(container: &Container) -> bool {
     container.label(labels::VOLUMES_PLACED).is_empty()
 }
 

@@ -419,8 +419,8 @@ impl VolumeTransfers {
             };
             this.extra_space.forget_enlargements(&name);
             // An archive may have no entry at all, not even `./`. If the source volume once had a
-            // directory, this means that its files are lost. An older agent sends such an archive
-            // instead of an error.
+            // directory, this means that its files are lost. Such an archive must not replace the
+            // volume.
             ensure!(has_members || !had_directory, SOURCE_FILES_MISSING_ERROR);
             ensure!(has_members || !has_files(&stored)?, EMPTY_ARCHIVE_ERROR);
             if !has_members && matches!(transfer, Transfer::Import { .. }) {
