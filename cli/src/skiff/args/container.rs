@@ -1,7 +1,6 @@
 //! Flags that control how a node runs its containers: seccomp, the OOM killer, sysctls and shims.
 
 use clap::{Arg, ArgMatches, value_parser};
-use skiff_agent::config::ContainerOptions;
 use skiff_agent::pod::admit::sysctl_pattern;
 
 const SECCOMP_FLAG: &str = "seccomp-default";
@@ -50,22 +49,26 @@ pub(crate) fn flags() -> [Arg; 4] {
     ]
 }
 
+/// The values of the flags for containers.
+pub(crate) struct ContainerOptions {
+    pub(crate) seccomp_default: bool,
+    pub(crate) single_process_oom_kill: bool,
+    pub(crate) allowed_unsafe_sysctls: Vec<String>,
+    pub(crate) pods_per_shim: usize,
+}
+
 /// Reads the options for containers from the command line of `skiff up` or `skiff agent`.
 pub(crate) fn read_container_options(skiff: &ArgMatches) -> ContainerOptions {
-    let given = |name| skiff.subcommand()?.1.get_one::<bool>(name).copied();
-    let mut options = ContainerOptions::default();
-    options.seccomp_default = given(SECCOMP_FLAG).unwrap_or(options.seccomp_default);
-    options.single_process_oom_kill =
-        given(SINGLE_OOM_KILL_FLAG).unwrap_or(options.single_process_oom_kill);
-    let sysctls = skiff.subcommand().and_then(|(_, given)| given.get_many::<String>(SYSCTLS_FLAG));
-    // Leaking the list is harmless, because the process uses it until it exits.
-    options.allowed_unsafe_sysctls = Vec::from_iter(sysctls.into_iter().flatten().cloned()).leak();
-    if let Some((_, flags)) = skiff.subcommand()
-        && let Some(&pods_per_shim) = flags.get_one::<u8>(PODS_PER_SHIM_FLAG)
-    {
-        options.pods_per_shim = pods_per_shim.into();
+    let flags = skiff.subcommand().map(|(_, flags)| flags);
+    let given = |name| flags?.get_one::<bool>(name).copied();
+    let sysctls = flags.and_then(|flags| flags.get_many::<String>(SYSCTLS_FLAG));
+    let pods_per_shim = flags.and_then(|flags| flags.get_one::<u8>(PODS_PER_SHIM_FLAG).copied());
+    ContainerOptions {
+        seccomp_default: given(SECCOMP_FLAG).unwrap_or(true),
+        single_process_oom_kill: given(SINGLE_OOM_KILL_FLAG).unwrap_or(false),
+        allowed_unsafe_sysctls: sysctls.into_iter().flatten().cloned().collect(),
+        pods_per_shim: pods_per_shim.map_or(1, usize::from),
     }
-    options
 }
 
 #[cfg(test)]

@@ -6,13 +6,13 @@ use anyhow::{Context, bail};
 use futures::FutureExt as _;
 use skiff_agent::address;
 use skiff_agent::cluster_settings;
-use skiff_agent::config::ContainerOptions;
 use skiff_api::cluster_settings::ClusterSettings;
 use skiff_lifecycle::advertised;
 use skiff_lifecycle::ranges::Ranges;
 use tokio_util::sync::CancellationToken;
 
 use crate::skiff::args::AgentArgs;
+use crate::skiff::args::container::ContainerOptions;
 use crate::skiff::node::cluster_identity::NodeClusterMembership;
 use crate::skiff::node::{self, name, ready};
 use crate::skiff::preflight::{self, overlaps, reachability};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
-use skiff_agent::NetworkUser;
+use skiff_agent::{NetworkUser, TeardownScope};
 use skiff_api::untyped::items;
 use skiff_apiserver::pki::kubeconfig;
 use skiff_apiserver::recovery;
@@ -104,13 +104,12 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
     let had_node = data_dir.join("agent/node-name").exists();
     let other_user = skiff_agent::network_user(&data_dir, &args.docker_socket).await;
     let mut failures = Vec::new();
-    let removed = skiff_agent::teardown_with(
-        &data_dir,
-        &args.docker_socket,
-        other_user.is_none(),
-        keep_images,
-    )
-    .await;
+    let scope = match other_user {
+        Some(_) => TeardownScope::Pods,
+        None if keep_images => TeardownScope::PodsAndNetwork,
+        None => TeardownScope::Everything,
+    };
+    let removed = skiff_agent::teardown(&data_dir, &args.docker_socket, scope).await;
     let containers = removed.as_ref().map_or(0, |removed| removed.containers);
     failures.extend(removed.err().into_iter().flatten());
     match other_user {

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use skiff_agent::address;
-use skiff_agent::config::ContainerOptions;
 use skiff_apiserver::user::UserInfo;
 use skiff_lifecycle::disk;
 
 use super::server;
+use crate::skiff::args::container::ContainerOptions;
 use crate::skiff::args::master::MasterOptions;
 use crate::skiff::args::{NodeArgs, ServerArgs};
 use crate::skiff::guidance;

@@ -13,12 +13,12 @@ use std::time::Duration;
 use futures::FutureExt;
 use kube::Client;
 use skiff_agent::NamespaceLock;
-use skiff_agent::config::ContainerOptions;
 use skiff_api::cluster_settings::ClusterSettings;
 use skiff_client::machine_problems;
 use skiff_util::ip::{Family, Ips};
 use tokio::sync::watch;
 
+use super::args::container::ContainerOptions;
 use super::args::{CommonArgs, NodeArgs};
 use super::supervise::Supervisor;
 
@@ -84,6 +84,10 @@ pub(super) fn start_agent_and_proxy(
         shutdown: node.shutdown.periods().unwrap_or_default(),
         server_ca_pem: cluster.ca_pem,
         lease_duration: Duration::from_secs(common.node_lease_seconds.into()),
+        seccomp_default: options.seccomp_default,
+        single_process_oom_kill: options.single_process_oom_kill,
+        allowed_unsafe_sysctls: options.allowed_unsafe_sysctls,
+        pods_per_shim: options.pods_per_shim,
         ..default
     };
     let proxy = skiff_proxy::Config {
@@ -113,7 +117,7 @@ pub(super) fn start_agent_and_proxy(
     let (ready_tx, ready_rx) = watch::channel(false);
     let client = cluster.client.clone();
     let cancel = supervisor.cancel.clone();
-    let agent = skiff_agent::run_with_issuer(lock, agent, options, issuer, client, cancel);
+    let agent = skiff_agent::run(lock, agent, issuer, client, cancel);
     supervisor.spawn("node agent", agent);
     let client = cluster.client.clone();
     let proxied_rx = ready_rx.clone();

@@ -16,7 +16,6 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::unistd::Pid;
 use skiff_agent::NamespaceLock;
-use skiff_agent::config::ContainerOptions;
 use skiff_agent::runtime::engine::{self, Engine};
 use skiff_agent::runtime::shims::Sharing;
 use skiff_client::machine_problems;
@@ -24,6 +23,7 @@ use skiff_util::files::data_dir::LOCK_FILE;
 use skiff_util::files::{private, trusted};
 
 use super::args::NodeArgs;
+use super::args::container::ContainerOptions;
 
 /// Fails unless this process runs as root, which it needs to manage network interfaces, firewall
 /// rules and containers.

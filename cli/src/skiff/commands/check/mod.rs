@@ -34,6 +34,7 @@ use kube::api::ListParams;
 use serde::de::DeserializeOwned;
 use skiff_agent::address;
 use skiff_agent::cluster_settings;
+use skiff_agent::{JoinError, ServerError};
 use skiff_apiserver::members::Group;
 use skiff_client::Api;
 use skiff_lifecycle::ranges::Ranges;
@@ -319,12 +320,12 @@ async fn check_token_and_clock(url: &str, token: &str) -> Vec<Finding> {
     let client = match skiff_agent::token_client(url, token).await {
         Ok(client) => client,
         Err(error) => {
-            let fix = match error.is_wrong_name() {
-                true => {
+            let fix = match error {
+                JoinError::Server { why: ServerError::WrongName(_), .. } => {
                     "use a name that is in the master's certificate, or add this name to the \
                      certificate with --tls-san"
                 }
-                false => NEW_TOKEN_FIX,
+                _ => NEW_TOKEN_FIX,
             };
             return vec![Finding::error("token", error.to_string(), fix)];
         }

@@ -138,7 +138,7 @@ async fn for_each_running_container(
 ) -> anyhow::Result<usize> {
     let docker = Docker::new(lab.plan.docker_socket(node));
     let node_labels =
-        labels::of_node(&skiff_agent::instance_of(&lab.plan.data_dir(node)), &node.name);
+        labels::of_node(&skiff_agent::instance::instance_of(&lab.plan.data_dir(node)), &node.name);
     let error_context = || format!("a Docker request for the containers of {} failed", node.name);
     let running = docker.running(&node_labels).await.with_context(error_context)?;
     let results = join_all(running.iter().map(|container| act(&docker, container))).await;
