@@ -37,7 +37,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use futures::FutureExt;
 use ipnet::IpNet;
 use nix::net::if_::InterfaceFlags;
 use rtnetlink::Handle;
@@ -46,6 +45,7 @@ use rtnetlink::packet_route::route::{
 };
 use skiff_client::chain;
 use skiff_network_host::local_sets::LocalSets;
+use skiff_network_host::netlink::{self, NetlinkError};
 use skiff_network_host::notices::{Interest, RouteNotices};
 use skiff_network_host::pace::Pace;
 use skiff_network_host::{local, route, survey};
@@ -82,14 +82,18 @@ pub enum HostError {
         /// The attempted action, as a verb for the error message, such as `add`.
         action: &'static str,
         /// The error that the kernel returned.
-        source: rtnetlink::Error,
+        source: NetlinkError,
     },
 }
 
+impl HostError {
+    fn route(action: &'static str, source: rtnetlink::Error) -> Self {
+        Self::Route { action, source: NetlinkError(source) }
+    }
+}
+
 fn connect_to_netlink() -> Result<Handle, HostError> {
-    let (connection, handle, _) = rtnetlink::new_connection().map_err(HostError::Socket)?;
-    tokio::spawn(connection.boxed());
-    Ok(handle)
+    netlink::connect().map_err(HostError::Socket)
 }
 
 /// Adds the missing routes for one service range. Removes the proxy's route to the range if that
@@ -113,8 +117,8 @@ pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, H
     missing.retain(|desired| needs_range_route || !is_range_route(desired));
     missing.retain(|desired| !already_exists(desired));
     for route in &missing {
-        let added = handle.route().add(route.clone()).replace().execute().await;
-        added.map_err(|source| HostError::Route { action: "add", source })?;
+        let added = handle.route().replace(route.clone()).execute().await;
+        added.map_err(|source| HostError::route("add", source))?;
     }
 
     // Remove the proxy's route to the service range if the route is not needed. Also remove it if
@@ -184,7 +188,7 @@ async fn ensure_routes_with_source_ip(
         let mut route = builder.scope(RouteScope::Link).build();
         route.attributes.push(source_attribute.clone());
         let added = handle.route().add(route).execute().await;
-        added.map_err(|source| HostError::Route { action: "add", source })?;
+        added.map_err(|source| HostError::route("add", source))?;
     }
     Ok(())
 }
@@ -348,7 +352,7 @@ pub async fn keep_routes(
 
 async fn observe_routes(handle: &Handle, family: Family) -> Result<Vec<RouteMessage>, HostError> {
     let routes = route::list(handle, family).await;
-    routes.map_err(|source| HostError::Route { action: "look for", source })
+    routes.map_err(|source| HostError::route("look for", source))
 }
 
 /// Returns `true` if the Service proxy added this route.
@@ -358,7 +362,7 @@ fn is_proxy_route(route: &RouteMessage) -> bool {
 
 async fn remove_route(handle: &Handle, route: RouteMessage) -> Result<(), HostError> {
     let removed = handle.route().del(route).execute().await;
-    removed.map_err(|source| HostError::Route { action: "remove", source })
+    removed.map_err(|source| HostError::route("remove", source))
 }
 
 /// Removes all routes that the Service proxy has added, in both IP families.

@@ -10,10 +10,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd;
 
 use futures::TryStreamExt;
+use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressHeaderFlags;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourState};
-use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rtnetlink::{
+    Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth, NeighbourMessageBuilder,
+    RouteMessageBuilder,
+};
 use skiff_util::ip::Family;
 
 use crate::netns;
@@ -38,7 +42,7 @@ pub(crate) fn ensure_bridge(plan: &Plan) -> io::Result<()> {
         let handle = open_netlink()?;
         set_link_up(&handle, "lo").await?;
         if link_index(&handle, BRIDGE).await?.is_none() {
-            add_link(&handle, LinkBridge::new(BRIDGE).build()).await?;
+            add_link(&handle, LinkBridge::new(BRIDGE).up().build()).await?;
         }
         // A bridge changes its MAC address when ports are added or removed, unless the address was
         // set explicitly. So set the address that the bridge has now.
@@ -79,7 +83,7 @@ fn add_veth_pair(plan: &Plan, machine: &Machine) -> io::Result<()> {
     netns::run_in(&plan.switch, move || async move {
         let handle = open_netlink()?;
         if let Some(unfinished) = link_index(&handle, INTERFACE).await? {
-            handle.link().del(unfinished).execute().await.map_err(io::Error::other)?;
+            handle.link().del_ifindex(unfinished).execute().await.map_err(to_io_error)?;
         }
         let mut number = 0;
         while link_index(&handle, &port).await?.is_some() {
@@ -120,7 +124,7 @@ fn switch_port_indexes<'a>(machines: impl Iterator<Item = &'a Machine>) -> io::R
 pub(crate) fn set_power(plan: &Plan, machine: &Machine, on: bool) -> io::Result<()> {
     let Some(port) = switch_port_index(machine)? else { return Ok(()) };
     netns::run_in(&plan.switch, move || async move {
-        let port = LinkUnspec::new_with_index(port);
+        let port = LinkUnspec::new_with_ifindex(port);
         update_link(&open_netlink()?, if on { port.up() } else { port.down() }.build()).await
     })
 }
@@ -141,11 +145,15 @@ pub(crate) fn attach_router_to_lab_bridge(
         let Some(port) = link_index(&handle, name).await? else { return Ok(false) };
         attach_ports_to_bridge(&handle, &[port], BRIDGE).await?;
         let no_flood = LinkBridgePort::new(port).flood(false).mcast_flood(false).build();
-        handle.link().set_port(no_flood).execute().await.map_err(io::Error::other)?;
+        handle.link().set_port(no_flood).execute().await.map_err(to_io_error)?;
         for mac in macs {
-            let entry = handle.neighbours().add_bridge(port, &mac).replace();
-            let entry = entry.state(NeighbourState::Noarp).flags(NeighbourFlags::Controller);
-            entry.execute().await.map_err(io::Error::other)?;
+            let entry = NeighbourMessageBuilder::new()
+                .family(AddressFamily::Bridge)
+                .ifindex(port)
+                .link_layer_address(&mac)
+                .state(NeighbourState::NoArp)
+                .flags(NeighbourFlags::Controller);
+            handle.neighbour().replace(entry.build()).execute().await.map_err(to_io_error)?;
         }
         set_link_up(&handle, name).await.map(|()| true)
     })
@@ -156,7 +164,7 @@ pub(crate) fn attach_router_to_lab_bridge(
 pub(crate) fn set_default_route(machine: &Machine, via: Ipv4Addr, on: bool) -> io::Result<()> {
     netns::run_in(&machine.namespace, move || async move {
         let handle = open_netlink()?;
-        let route = RouteMessageBuilder::<Ipv4Addr>::new();
+        let route = RouteMessageBuilder::<Ipv4Addr>::new_static();
         if link_index(&handle, INTERFACE).await?.is_none() {
             return Ok(());
         }
@@ -164,13 +172,11 @@ pub(crate) fn set_default_route(machine: &Machine, via: Ipv4Addr, on: bool) -> i
         std::fs::write(setting, if on { "1" } else { "0" })?;
         let route = route.gateway(via).build();
         if on {
-            return handle.route().add(route).replace().execute().await.map_err(io::Error::other);
+            return handle.route().replace(route).execute().await.map_err(to_io_error);
         }
         match handle.route().del(route).execute().await {
-            Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::ESRCH => {
-                Ok(())
-            }
-            removed => removed.map_err(io::Error::other),
+            Err(rtnetlink::Error::NetlinkError(error)) if error.code == -nix::libc::ESRCH => Ok(()),
+            removed => removed.map_err(to_io_error),
         }
     })
 }
@@ -201,7 +207,7 @@ pub(crate) fn replace_namespace(plan: &Plan, machine: &Machine) -> io::Result<()
     let Some(bridge) = old_bridge else { return Ok(()) };
     let Some(port) = switch_port_index(machine)? else { return Ok(()) };
     netns::run_in(&plan.switch, move || async move {
-        let attached = LinkUnspec::new_with_index(port).controller(bridge);
+        let attached = LinkUnspec::new_with_ifindex(port).controller(bridge);
         update_link(&open_netlink()?, attached.build()).await
     })
 }
@@ -210,14 +216,14 @@ pub(crate) fn replace_namespace(plan: &Plan, machine: &Machine) -> io::Result<()
 fn delete_port(plan: &Plan, port: u32) -> io::Result<Option<u32>> {
     netns::run_in(&plan.switch, move || async move {
         let handle = open_netlink()?;
-        let mut links = handle.link().get().match_index(port).execute();
-        let link = links.try_next().await.map_err(io::Error::other)?;
+        let mut links = handle.link().dump().match_ifindex(port).execute();
+        let link = links.try_next().await.map_err(to_io_error)?;
         let attributes = link.map(|link| link.attributes).unwrap_or_default();
         let bridge = attributes.into_iter().find_map(|attribute| match attribute {
             LinkAttribute::Controller(bridge) => Some(bridge),
             _ => None,
         });
-        handle.link().del(port).execute().await.map_err(io::Error::other)?;
+        handle.link().del_ifindex(port).execute().await.map_err(to_io_error)?;
         Ok(bridge)
     })
 }
@@ -246,7 +252,7 @@ pub fn heal(plan: &Plan) -> io::Result<()> {
         attach_ports_to_bridge(&handle, &ports, BRIDGE).await?;
         let mut number = 1;
         while let Some(index) = link_index(&handle, &format!("skiffbr{number}")).await? {
-            handle.link().del(index).execute().await.map_err(io::Error::other)?;
+            handle.link().del_ifindex(index).execute().await.map_err(to_io_error)?;
             number += 1;
         }
         Ok(())
@@ -265,7 +271,7 @@ async fn attach_ports_to_bridge(handle: &Handle, ports: &[u32], bridge: &str) ->
         .await?
         .ok_or_else(|| io::Error::other("the lab's network bridge is missing"))?;
     for port in ports {
-        update_link(handle, LinkUnspec::new_with_index(*port).controller(bridge).build()).await?;
+        update_link(handle, LinkUnspec::new_with_ifindex(*port).controller(bridge).build()).await?;
     }
     Ok(())
 }
@@ -277,6 +283,11 @@ fn open_netlink() -> io::Result<Handle> {
     Ok(handle)
 }
 
+/// Keeps only the text of a netlink error. The error's source would repeat the kernel's message.
+fn to_io_error(error: rtnetlink::Error) -> io::Error {
+    io::Error::other(error.to_string())
+}
+
 async fn link_index(handle: &Handle, name: &str) -> io::Result<Option<u32>> {
     Ok(find_link(handle, name).await?.map(|link| link.header.index))
 }
@@ -286,22 +297,20 @@ async fn link_attributes(handle: &Handle, name: &str) -> io::Result<Vec<LinkAttr
 }
 
 async fn find_link(handle: &Handle, name: &str) -> io::Result<Option<LinkMessage>> {
-    let mut links = handle.link().get().match_name(name.to_owned()).execute();
+    let mut links = handle.link().dump().match_name(name.to_owned()).execute();
     match links.try_next().await {
         Ok(link) => Ok(link),
-        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::ENODEV => {
-            Ok(None)
-        }
-        Err(error) => Err(io::Error::other(error)),
+        Err(rtnetlink::Error::NetlinkError(error)) if error.code == -nix::libc::ENODEV => Ok(None),
+        Err(error) => Err(to_io_error(error)),
     }
 }
 
 async fn add_link(handle: &Handle, message: LinkMessage) -> io::Result<()> {
-    handle.link().add(message).execute().await.map_err(io::Error::other)
+    handle.link().add(message).execute().await.map_err(to_io_error)
 }
 
 async fn update_link(handle: &Handle, message: LinkMessage) -> io::Result<()> {
-    handle.link().set(message).execute().await.map_err(io::Error::other)
+    handle.link().set(message).execute().await.map_err(to_io_error)
 }
 
 async fn set_link_up(handle: &Handle, name: &str) -> io::Result<()> {
@@ -322,9 +331,9 @@ async fn ensure_addresses(handle: &Handle, name: &str, ips: &[IpAddr]) -> io::Re
                 std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/{key}"), value)?;
             }
         }
-        let mut request = handle.address().add(index, *ip, prefix_len(Family::of(*ip))).replace();
-        request.message_mut().header.flags.set(AddressHeaderFlags::Nodad, ip.is_ipv6());
-        request.execute().await.map_err(io::Error::other)?;
+        let mut request = handle.address().replace_ip(index, *ip, prefix_len(Family::of(*ip)));
+        request.message_mut().header.flags.set(AddressHeaderFlags::NoDad, ip.is_ipv6());
+        request.execute().await.map_err(to_io_error)?;
     }
     Ok(())
 }

@@ -7,6 +7,7 @@
 //! - [`flows`] deletes the conntrack entries of UDP flows to removed endpoints.
 //! - [`local`] lists the addresses of this machine.
 //! - [`local_sets`] copies these addresses into nftables sets, so that rules can match them.
+//! - [`netlink`] connects to the kernel, and reads lists such as that of all interfaces.
 //! - [`route`] builds and reads routes of both IP families.
 //! - [`survey`] lists the address ranges that the host uses.
 //! - [`passes`] records when the service proxy loaded its rules, for `skiffctl trace`.
@@ -24,6 +25,7 @@ pub mod local;
 pub mod local_sets;
 pub mod lookups;
 mod messages;
+pub mod netlink;
 pub mod nft;
 pub mod notices;
 pub mod pace;

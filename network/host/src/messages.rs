@@ -39,8 +39,8 @@ pub(crate) fn parse_messages(mut datagram: &[u8]) -> impl Iterator<Item = Netlin
 /// Returns the value of the first netlink attribute in `bytes` that has the type `kind`.
 pub(crate) fn find_attribute(bytes: &[u8], kind: u16) -> Option<Vec<u8>> {
     NlasIterator::new(bytes)
-        .filter_map(Result::ok)
-        .find(|attribute| attribute.kind() == kind)
+        .ok()?
+        .find(|attribute| attribute.kind_bare() == kind)
         .map(|attribute| attribute.value().to_vec())
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 
 /// Opens a netlink socket for requests to netfilter, which includes conntrack and nftables.
 pub(crate) fn open_netfilter_socket() -> io::Result<Socket> {
-    let mut socket = Socket::new(libc::NETLINK_NETFILTER as isize)?;
+    let socket = Socket::new(libc::NETLINK_NETFILTER)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
     Ok(socket)

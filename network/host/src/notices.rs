@@ -75,7 +75,7 @@ impl TableNotices {
     /// the kernel reports each change in a single netlink datagram.
     pub async fn changed(&mut self) -> io::Result<Touched> {
         loop {
-            let Some(datagram) = receive_datagram(&mut self.socket).await? else {
+            let Some(datagram) = receive_datagram(&self.socket).await? else {
                 self.has_overflowed = true;
                 return Ok(Touched { own: true, others: true });
             };
@@ -172,7 +172,7 @@ impl RouteNotices {
     /// to [`Self::subscribe`]. This method is cancel-safe, because the kernel reports each change
     /// in a single netlink datagram.
     pub async fn changed(&mut self) -> io::Result<()> {
-        while let Some(datagram) = receive_datagram(&mut self.socket).await? {
+        while let Some(datagram) = receive_datagram(&self.socket).await? {
             if parse_messages(&datagram).any(|message| may_affect_routes(&message, &self.interest))
             {
                 break;
@@ -247,17 +247,17 @@ fn may_affect_routes(message: &NetlinkMessage<'_>, interest: &Interest) -> bool 
 }
 
 fn open_multicast_socket(protocol: i32, groups: &[u32]) -> io::Result<TokioSocket> {
-    let mut socket = TokioSocket::new(protocol as isize)?;
-    socket.socket_mut().bind_auto()?;
+    let socket = TokioSocket::new(protocol)?;
+    socket.socket_ref().bind_auto()?;
     for group in groups {
-        socket.socket_mut().add_membership(*group)?;
+        socket.socket_ref().add_membership(*group)?;
     }
     Ok(socket)
 }
 
 /// Receives the next datagram. Returns `None` if notifications were lost because the socket's
 /// buffer overflowed.
-async fn receive_datagram(socket: &mut TokioSocket) -> io::Result<Option<Vec<u8>>> {
+async fn receive_datagram(socket: &TokioSocket) -> io::Result<Option<Vec<u8>>> {
     match socket.recv_from_full().await {
         Ok((datagram, _)) => Ok(Some(datagram)),
         Err(err) if err.raw_os_error() == Some(libc::ENOBUFS) => Ok(None),

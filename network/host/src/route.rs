@@ -1,8 +1,8 @@
 //! Builds and reads the netlink messages that describe routes, in the same way for IPv4 and IPv6.
 
+use std::io;
 use std::net::IpAddr;
 
-use futures::TryStreamExt;
 use ipnet::IpNet;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
@@ -10,6 +10,8 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::{Handle, RouteMessageBuilder};
 use skiff_util::ip::Family;
+
+use crate::netlink::{self, NetlinkError};
 
 /// The routing protocol number (`proto` in `ip route`) that marks the pod network's routes.
 pub const POD_PROTOCOL: u8 = 115;
@@ -23,39 +25,36 @@ pub const LAST_RESORT: u32 = 1_000_000;
 
 /// Lists the routes of one IP family from all routing tables.
 pub async fn list(handle: &Handle, family: Family) -> Result<Vec<RouteMessage>, rtnetlink::Error> {
-    let mut routes: Vec<RouteMessage> =
-        handle.route().get(every(family)).execute().try_collect().await?;
-    // If the kernel does not support the requested IP family, it returns the routes of other
-    // families. Remove those routes.
-    let wanted = every(family).header.address_family;
-    routes.retain(|route| route.header.address_family == wanted);
-    Ok(routes)
+    let family = address_family(family);
+    netlink::dump(|| handle.route().dump().match_family(family).execute()).await
 }
 
 /// Lists the IPv4 and IPv6 routes from all routing tables.
-pub async fn list_all() -> std::io::Result<Vec<RouteMessage>> {
-    let (connection, handle, _) = rtnetlink::new_connection()?;
-    tokio::spawn(connection);
+pub(crate) async fn list_all() -> io::Result<Vec<RouteMessage>> {
+    let handle = netlink::connect()?;
     let mut routes = Vec::new();
     for family in Family::ALL {
-        routes.extend(list(&handle, family).await.map_err(std::io::Error::other)?);
+        let listed = list(&handle, family).await.map_err(NetlinkError);
+        routes.extend(listed.map_err(io::Error::other)?);
     }
     Ok(routes)
 }
 
-/// Builds the netlink request that lists all routes of one IP family.
-pub fn every(family: Family) -> RouteMessage {
-    new_route_builder(family).build()
+/// Returns the value that stands for an IP family in netlink messages.
+pub fn address_family(family: Family) -> AddressFamily {
+    family.pick(AddressFamily::Inet, AddressFamily::Inet6)
 }
 
 /// Starts building a route to `network`, like `ip route add NETWORK via GATEWAY proto PROTOCOL`.
 pub fn to(network: IpNet, gateway: Option<IpAddr>, protocol: u8) -> RouteMessageBuilder<IpAddr> {
-    let mut route = new_route_builder(Family::of(network)).protocol(RouteProtocol::Other(protocol));
-    let message = route.get_mut();
-    message.header.destination_prefix_length = network.prefix_len();
-    message.attributes.push(RouteAttribute::Destination(network.network().into()));
-    message.attributes.extend(gateway.map(|ip| RouteAttribute::Gateway(ip.into())));
-    route
+    // `new_static` starts with a unicast route in the main table.
+    let route = RouteMessageBuilder::<IpAddr>::new_static()
+        .protocol(RouteProtocol::Other(protocol))
+        .destination_prefix(network.network(), network.prefix_len());
+    match gateway {
+        Some(gateway) => route.gateway(gateway),
+        None => route,
+    }
 }
 
 /// Returns the destination network of a route, or `None` for a default route.
@@ -121,12 +120,6 @@ pub fn is_unicast(route: &RouteMessage) -> bool {
 /// belong to the same IP family.
 pub fn covers(route: &RouteMessage, range: IpNet) -> bool {
     destination(route).is_none_or(|net| net.contains(&range))
-}
-
-fn new_route_builder(family: Family) -> RouteMessageBuilder<IpAddr> {
-    let mut route = RouteMessageBuilder::<IpAddr>::new();
-    route.get_mut().header.address_family = family.pick(AddressFamily::Inet, AddressFamily::Inet6);
-    route
 }
 
 fn to_ip_address(address: &RouteAddress) -> Option<IpAddr> {

@@ -41,7 +41,7 @@ pub(crate) fn read(family: Family, table: &str, set: &str) -> io::Result<Vec<Set
     let mut elements = Vec::new();
     let result = dump_netfilter_objects(family, GET_ELEMENTS, &request, &mut |attributes| {
         let list = find_attribute(attributes, LIST_ELEMENTS).unwrap_or_default();
-        let items = NlasIterator::new(&list[..]).map_while(Result::ok);
+        let items = NlasIterator::new(&list[..]).into_iter().flatten();
         elements.extend(items.filter_map(|item| parse_element(item.value())));
     });
     match result {

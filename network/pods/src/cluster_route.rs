@@ -17,20 +17,20 @@
 //! Tailscale exit node. The kernel may search that table before the main table, which contains the
 //! routes to pods. In this case, the *routing rule* makes the kernel search the main table first.
 
-use futures::TryStreamExt;
+use std::net::IpAddr;
+
 use ipnet::IpNet;
-use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{RouteHeader, RouteMessage, RouteType};
-use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use rtnetlink::{Handle, IpVersion};
+use netlink_packet_route::rule::RuleAttribute;
+use rtnetlink::{Handle, RuleMessageBuilder};
+use skiff_network_host::netlink::{dump, has_errno};
 use skiff_network_host::route::{self, destination};
 use skiff_network_host::survey::{self, overlap};
 use skiff_util::ip::Family;
 
 use super::NetworkError;
 use super::netlink::{
-    ROUTE_PROTOCOL, delete_route, ensure_route, has_errno, list_all_routes, route_to,
-    to_network_error,
+    ROUTE_PROTOCOL, delete_route, ensure_route, list_all_routes, route_to, to_network_error,
 };
 
 /// The priority of the routing rule for the cluster CIDR. The kernel tries rules with low numbers
@@ -108,24 +108,17 @@ fn diverts_pod_traffic(route: &RouteMessage, cluster_cidr: IpNet) -> bool {
 
 /// Adds the routing rule that makes the kernel search the main table first for addresses of pods.
 async fn ensure_routing_rule(handle: &Handle, cluster_cidr: IpNet) -> Result<(), NetworkError> {
-    let mut request = handle.rule().add();
-    let RuleMessage { header, attributes, .. } = request.message_mut();
-    header.family = Family::of(cluster_cidr).pick(AddressFamily::Inet, AddressFamily::Inet6);
-    header.dst_len = cluster_cidr.prefix_len();
-    header.action = RuleAction::ToTable;
-    header.table = RouteHeader::RT_TABLE_MAIN;
-
     // Make this `ip rule` ignore routes that are wider than the cluster CIDR, such as the default
     // route.
     let longest_ignored_prefix = cluster_cidr.prefix_len().saturating_sub(1);
-    attributes.extend([
-        RuleAttribute::Destination(cluster_cidr.network()),
-        RuleAttribute::Priority(RULE_PRIORITY),
-        RuleAttribute::SuppressPrefixLen(longest_ignored_prefix.into()),
-        RuleAttribute::Protocol(ROUTE_PROTOCOL),
-    ]);
+    let rule = RuleMessageBuilder::<IpAddr>::new()
+        .destination_prefix(cluster_cidr.network(), cluster_cidr.prefix_len())
+        .table_id(RouteHeader::RT_TABLE_MAIN.into())
+        .priority(RULE_PRIORITY)
+        .suppress_prefix_len(longest_ignored_prefix.into())
+        .protocol(ROUTE_PROTOCOL);
 
-    match request.execute().await {
+    match handle.rule().add(rule.build()).execute().await {
         Err(err) if has_errno(&err, nix::libc::EEXIST) => Ok(()),
         result => {
             result.map_err(to_network_error(&format!("add the routing rule for {cluster_cidr}")))
@@ -138,10 +131,10 @@ pub(super) async fn remove_routing_rules(
     handle: &Handle,
     family: Family,
 ) -> Result<(), NetworkError> {
-    let ip_version = family.pick(IpVersion::V4, IpVersion::V6);
-    let listing = handle.rule().get(ip_version).execute();
+    let family = route::address_family(family);
+    let listing = dump(|| handle.rule().dump().match_family(family).execute()).await;
     // A kernel without policy routing rejects the request. Such a kernel has no rules to remove.
-    let rules: Vec<RuleMessage> = listing.try_collect().await.unwrap_or_default();
+    let rules = listing.unwrap_or_default();
 
     for rule in rules {
         let is_pod_network_rule =

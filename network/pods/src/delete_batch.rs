@@ -8,7 +8,7 @@
 //! deletion removes them all together.
 
 use parking_lot::Mutex;
-use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec};
+use rtnetlink::{Handle, LinkUnspec};
 
 use super::NetworkError;
 use super::netlink::{
@@ -70,10 +70,8 @@ async fn delete_links_as_group(
     links: &[NetworkInterface],
 ) -> Result<(), NetworkError> {
     for link in links {
-        let join_group = LinkMessageBuilder::<LinkUnspec>::new()
-            .index(link.index)
-            .link_group(DELETION_GROUP)
-            .build();
+        let join_group =
+            LinkUnspec::new_with_ifindex(link.index).link_group(DELETION_GROUP).build();
         match handle.link().set(join_group).execute().await {
             // The kernel has already deleted the veth pair together with the pod's sandbox.
             Err(error) if is_no_such_interface(&error) => {}

@@ -68,6 +68,7 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 use rtnetlink::Handle;
 use skiff_client::chain;
+use skiff_network_host::netlink::NetlinkError;
 use skiff_network_host::nft::NftError;
 use skiff_network_host::setting::SettingError;
 use skiff_util::ip::{Cidrs, Family, Ips};
@@ -143,7 +144,7 @@ pub enum NetworkError {
         /// The change that failed, worded so that it can follow "cannot".
         action: String,
         /// The error that the kernel returned.
-        source: rtnetlink::Error,
+        source: NetlinkError,
     },
     /// A netlink socket could not be opened.
     #[error("cannot open a netlink socket")]

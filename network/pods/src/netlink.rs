@@ -14,15 +14,17 @@ use std::thread;
 
 use futures::TryStreamExt;
 use ipnet::IpNet;
-use netlink_packet_route::address::{
-    AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo,
-};
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{
     InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 use netlink_packet_route::route::{RouteMessage, RouteProtocol};
 use nix::sched::{CloneFlags, setns};
-use rtnetlink::{Handle, LinkDelRequest, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::{
+    AddressMessageBuilder, Handle, LinkMessageBuilder, LinkUnspec, NeighbourMessageBuilder,
+    RouteMessageBuilder,
+};
+use skiff_network_host::netlink::{NetlinkError, connect, dump, has_errno};
 use skiff_network_host::route::{self, destination};
 use skiff_network_host::setting::Setting;
 use skiff_util::ip::Family;
@@ -60,13 +62,9 @@ pub(super) struct InterfaceAddress {
     pub(super) net: IpNet,
 }
 
-/// Opens a netlink connection in the calling thread's network namespace. The connection's
-/// background task exits when the last handle is dropped.
+/// Opens a netlink connection in the calling thread's network namespace.
 pub(super) fn connect_netlink() -> Result<Handle, NetworkError> {
-    let (connection, handle, _) =
-        rtnetlink::new_connection().map_err(|source| NetworkError::Socket { source })?;
-    tokio::spawn(connection);
-    Ok(handle)
+    connect().map_err(|source| NetworkError::Socket { source })
 }
 
 /// Opens a netlink connection in another network namespace, such as a pod's. If `setting` is given,
@@ -122,7 +120,7 @@ pub(super) async fn find_link(
     handle: &Handle,
     name: &str,
 ) -> Result<Option<NetworkInterface>, NetworkError> {
-    let mut responses = Box::pin(handle.link().get().match_name(name).execute());
+    let mut responses = Box::pin(handle.link().dump().match_name(name).execute());
     match responses.try_next().await {
         Ok(message) => Ok(message.map(link_from_message)),
         Err(err) if is_no_such_interface(&err) => Ok(None),
@@ -132,7 +130,7 @@ pub(super) async fn find_link(
 
 /// Returns all network interfaces in the handle's network namespace.
 pub(super) async fn list_links(handle: &Handle) -> Result<Vec<NetworkInterface>, NetworkError> {
-    let links = handle.link().get().execute().map_ok(link_from_message).try_collect().await;
+    let links = dump(|| handle.link().dump().execute().map_ok(link_from_message)).await;
     links.map_err(to_network_error("list interfaces"))
 }
 
@@ -141,7 +139,7 @@ pub(super) async fn delete_link(
     handle: &Handle,
     link: &NetworkInterface,
 ) -> Result<(), NetworkError> {
-    match handle.link().del(link.index).execute().await {
+    match handle.link().del_ifindex(link.index).execute().await {
         Err(err) if is_no_such_interface(&err) => Ok(()),
         result => result.map_err(to_network_error(&format!("delete interface {}", link.name))),
     }
@@ -150,7 +148,7 @@ pub(super) async fn delete_link(
 /// Deletes all network interfaces of an interface group. Succeeds also if the group is empty.
 pub(super) async fn delete_link_group(handle: &Handle, group: u32) -> Result<(), NetworkError> {
     let members = LinkMessageBuilder::<LinkUnspec>::new().link_group(group).build();
-    match LinkDelRequest::new_with_message(handle.clone(), members).execute().await {
+    match handle.link().del(members).execute().await {
         Err(err) if is_no_such_interface(&err) => Ok(()),
         result => {
             result.map_err(to_network_error(&format!("delete the interfaces of group {group}")))
@@ -202,9 +200,8 @@ fn vxlan_local_address(infos: Vec<LinkInfo>) -> Option<IpAddr> {
 /// Asks the kernel for the IP addresses of all network interfaces. The request covers the namespace
 /// where the netlink connection `handle` was opened.
 pub(super) async fn list_addresses(handle: &Handle) -> Result<Vec<InterfaceAddress>, NetworkError> {
-    let listing = handle.address().get().execute();
-    let messages: Vec<AddressMessage> =
-        listing.try_collect().await.map_err(to_network_error("list addresses"))?;
+    let messages = dump(|| handle.address().dump().execute()).await;
+    let messages = messages.map_err(to_network_error("list addresses"))?;
     Ok(messages.iter().filter_map(address_from_message).collect())
 }
 
@@ -245,22 +242,21 @@ pub(super) async fn ensure_address(
     ip: IpAddr,
 ) -> Result<(), NetworkError> {
     let prefix_len = IpNet::from(ip).prefix_len();
-    let mut request = handle.address().add(link, ip, prefix_len).replace();
+    let mut address = AddressMessageBuilder::<IpAddr>::new().ifindex(link).address(ip, prefix_len);
 
     // Turn off IPv6's duplicate address detection (DAD). The agent assigns each address only
     // once, so the detection would only cause a delay.
-    request.message_mut().header.flags.set(AddressHeaderFlags::Nodad, ip.is_ipv6());
+    address.get_mut().header.flags.set(AddressHeaderFlags::NoDad, ip.is_ipv6());
 
     // While a node is not connected to any network, it uses the fixed address `Family::offline`.
     // For IPv6, mark that address as deprecated by giving it a preferred lifetime of zero.
     // Otherwise the kernel would prefer it to the node's real address as the source of packets to
     // pods.
     if ip == Family::V6.offline() {
-        let mut lifetimes = CacheInfo::default();
-        lifetimes.ifa_valid = u32::MAX;
-        request.message_mut().attributes.push(AddressAttribute::CacheInfo(lifetimes));
+        address = address.lifetimes(0, u32::MAX);
     }
 
+    let request = handle.address().replace(address.build());
     request.execute().await.map_err(to_network_error(&format!("add the address {ip}")))
 }
 
@@ -272,7 +268,9 @@ pub(super) async fn ensure_neighbour(
     ip: IpAddr,
     mac: &[u8],
 ) -> Result<(), NetworkError> {
-    let request = handle.neighbours().add(link, ip).link_layer_address(mac).replace();
+    let entry =
+        NeighbourMessageBuilder::new().ifindex(link).destination(ip).link_layer_address(mac);
+    let request = handle.neighbour().replace(entry.build());
     request.execute().await.map_err(to_network_error(&format!("set the neighbour entry for {ip}")))
 }
 
@@ -285,7 +283,7 @@ pub(super) fn route_to(network: IpNet, gateway: Option<IpAddr>) -> RouteMessageB
 /// Adds a route to the kernel's routing table, or replaces the existing route.
 pub(super) async fn ensure_route(handle: &Handle, route: RouteMessage) -> Result<(), NetworkError> {
     let action = format!("set the route to {}", describe_destination(&route));
-    handle.route().add(route).replace().execute().await.map_err(to_network_error(&action))
+    handle.route().replace(route).execute().await.map_err(to_network_error(&action))
 }
 
 /// Deletes a route. Succeeds also if the route no longer exists.
@@ -309,15 +307,10 @@ fn describe_destination(route: &RouteMessage) -> String {
 /// message "cannot `action`".
 pub(super) fn to_network_error(action: &str) -> impl FnOnce(rtnetlink::Error) -> NetworkError {
     let action = action.to_owned();
-    move |source| NetworkError::Netlink { action, source }
+    move |source| NetworkError::Netlink { action, source: NetlinkError(source) }
 }
 
 /// Returns whether a netlink request failed because the interface does not exist.
 pub(super) fn is_no_such_interface(err: &rtnetlink::Error) -> bool {
     has_errno(err, nix::libc::ENODEV)
-}
-
-/// Returns whether the kernel rejected a netlink request with the error number `errno`.
-pub(super) fn has_errno(err: &rtnetlink::Error, errno: i32) -> bool {
-    matches!(err, rtnetlink::Error::NetlinkError(message) if message.raw_code() == -errno)
 }

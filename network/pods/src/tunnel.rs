@@ -22,8 +22,10 @@ use std::net::{IpAddr, Ipv6Addr};
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::LinkMessage;
-use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags};
-use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVxlan};
+use netlink_packet_route::neighbour::NeighbourFlags;
+use rtnetlink::{
+    Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVxlan, NeighbourMessageBuilder,
+};
 use sha2::{Digest, Sha256};
 use skiff_network_host::route::is_link_local;
 use skiff_util::ip::{Cidrs, Family};
@@ -167,7 +169,7 @@ pub(super) async fn ensure_host_address(
         }
     }
 
-    let bridge = LinkBridge::new(HOST_INTERFACE).build();
+    let bridge = LinkBridge::new(HOST_INTERFACE).up().build();
     let networks = Cidrs::from(IpNet::from(address));
     ensure_interface(handle, HOST_INTERFACE, bridge, networks, local_addresses).await?;
     Ok(())
@@ -204,7 +206,7 @@ async fn ensure_interface(
         if address.is_ipv6() {
             sysctl::enable_ipv6(name)?;
         }
-        let bring_up = LinkMessageBuilder::<LinkUnspec>::new().index(link.index).up().build();
+        let bring_up = LinkUnspec::new_with_ifindex(link.index).up().build();
         let request = handle.link().set(bring_up);
         request.execute().await.map_err(to_network_error(&format!("bring {name} up")))?;
         ensure_address(handle, link.index, address).await?;
@@ -228,15 +230,13 @@ pub(super) async fn ensure_remote_tunnel_end(
 
     // Map the MAC address of the other node's VXLAN interface to that node's InternalIP. The
     // equivalent command is `bridge fdb replace MAC dev skiffvx0 dst NODE_IP self permanent`.
-    let destination = match node_ip {
-        IpAddr::V4(ip) => NeighbourAddress::Inet(ip),
-        IpAddr::V6(ip) => NeighbourAddress::Inet6(ip),
-    };
-    let mut request =
-        handle.neighbours().add_bridge(tunnel.index, &mac).flags(NeighbourFlags::Own).replace();
-    let message = request.message_mut();
-    message.header.family = AddressFamily::Bridge;
-    message.attributes.push(NeighbourAttribute::Destination(destination));
+    let entry = NeighbourMessageBuilder::new()
+        .family(AddressFamily::Bridge)
+        .ifindex(tunnel.index)
+        .link_layer_address(&mac)
+        .destination(node_ip)
+        .flags(NeighbourFlags::Own);
+    let request = handle.neighbour().replace(entry.build());
     request
         .execute()
         .await

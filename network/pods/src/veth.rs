@@ -169,7 +169,7 @@ pub(super) async fn repair_veth_pair(
 ) -> Result<(), NetworkError> {
     let Some(pair) = VethPair::from_key(key) else { return Ok(()) };
 
-    let bring_up = LinkMessageBuilder::<LinkUnspec>::new().index(node_end.index).up().build();
+    let bring_up = LinkUnspec::new_with_ifindex(node_end.index).up().build();
     match node_handle.link().set(bring_up).execute().await {
         Err(err) if is_no_such_interface(&err) => return Ok(()),
         result => result.map_err(to_network_error(&format!("bring {} up", pair.name)))?,
@@ -250,7 +250,7 @@ async fn create_veth_pair(
         .name(pair.name.as_str())
         .address(pair.node_mac.to_vec())
         .mtu(mtu)
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(pod_end)))
+        .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(pod_end)]))
         .build();
 
     let action = format!("create the veth pair {}", pair.name);
@@ -272,8 +272,7 @@ async fn configure_node_side_of_veth(
     }
 
     // Store the pod's addresses in the interface's alias, where a restarted agent can read them.
-    let bring_up = LinkMessageBuilder::<LinkUnspec>::new()
-        .index(node_end.index)
+    let bring_up = LinkUnspec::new_with_ifindex(node_end.index)
         .alias(format!("skiff pod {pod_uid} {pod_ips}"))
         .up()
         .build();
@@ -311,7 +310,7 @@ async fn configure_pod_side_of_veth(
     pod_ips: Ips,
 ) -> Result<(), NetworkError> {
     for index in [LOOPBACK_INDEX, pod_end.index] {
-        let bring_up = LinkMessageBuilder::<LinkUnspec>::new().index(index).up().build();
+        let bring_up = LinkUnspec::new_with_ifindex(index).up().build();
         let request = pod_handle.link().set(bring_up);
         request.execute().await.map_err(to_network_error("bring the pod's interfaces up"))?;
     }

@@ -105,9 +105,7 @@ async fn delete_table(table: &ChangedTable) -> io::Result<()> {
 
     // Open the socket here, because the blocking thread may be in another network namespace.
     let socket = open_netfilter_socket()?;
-    let mut address = rtnetlink::sys::SocketAddr::new(0, 0);
-    socket.get_address(&mut address)?;
-    let _record = NftProcessRecord::register(address.port_number());
+    let _record = NftProcessRecord::register(socket.local_addr()?.port_number());
     let exchange = move || {
         socket.send(&batch.concat(), 0)?;
         socket.recv_from_full()
