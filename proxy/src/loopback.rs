@@ -105,8 +105,7 @@ async fn read_saved_settings(file: &Path) -> anyhow::Result<Option<Vec<Setting>>
     let Some(listing) = nft::observe(&["list", "chain", "ip", TABLE, "saved"]).await? else {
         return Ok(noted_former(file));
     };
-    let comments = nft::objects(&listing).filter_map(|object| object["rule"]["comment"].as_str());
-    Ok(Some(comments.filter_map(Setting::parse).collect()))
+    Ok(Some(listing.comments_in("saved").filter_map(Setting::parse).collect()))
 }
 
 fn former_settings_file(data_dir: &Path) -> PathBuf {

@@ -19,12 +19,14 @@
 
 use std::time::{Duration, Instant};
 
+use serde::Serialize;
 use serde_json::{Value as Json, json};
 use skiff_util::ip::Family;
 use tokio::sync::{Mutex, Notify};
 
 use crate::nft::expr::{conntrack_field, ct_ip, has_ports, matches, meta, translated};
-use crate::nft::{self, Hook, NftError, Rule, Table};
+use crate::nft::statement::Expr;
+use crate::nft::{self, Hook, Listing, NftError, Rule, Table};
 
 const TABLE: Table<'_> = Table { family: "inet", name: "skiff-trace" };
 /// Packets to Services are counted only while somebody reads the counters. Counting stops this long
@@ -41,13 +43,21 @@ const FLOW_TIMEOUT_SECONDS: u32 = 600;
 
 /// The most recent packet counts, and the time at which they were read. The mutex also prevents two
 /// tasks from creating and removing the nftables table `skiff-trace` at the same time.
-static CACHED_COUNTS: Mutex<Option<(Instant, Vec<Json>)>> = Mutex::const_new(None);
+static CACHED_COUNTS: Mutex<Option<(Instant, Vec<PacketCount>)>> = Mutex::const_new(None);
 static COUNTS_WERE_READ: Notify = Notify::const_new();
 
-/// Returns how many packets went through each Service address to each endpoint. Each count is a
-/// JSON object with the fields `address`, `port`, `endpoint` and `packets`. If counting is not
+/// The number of packets that went through one Service address to one endpoint.
+#[derive(Debug, Clone, Serialize)]
+pub struct PacketCount {
+    address: String,
+    port: u64,
+    endpoint: String,
+    packets: u64,
+}
+
+/// Returns how many packets went through each Service address to each endpoint. If counting is not
 /// active yet, starts it and returns an empty list.
-pub async fn read() -> Result<Vec<Json>, NftError> {
+pub async fn read() -> Result<Vec<PacketCount>, NftError> {
     COUNTS_WERE_READ.notify_one();
     let mut cached = CACHED_COUNTS.lock().await;
     if let Some((_, flows)) =
@@ -120,14 +130,13 @@ fn plan_packet_counter_table() -> Vec<Json> {
     commands
 }
 
-fn parse_flow_counts(listing: &Json) -> Vec<Json> {
-    let elements = nft::objects(listing).filter_map(|object| object["set"]["elem"].as_array());
-    let flow = |element: &Json| {
-        let key = &element["elem"]["val"]["concat"];
-        let packets = element["elem"]["counter"]["packets"].as_u64()?;
-        Some(
-            json!({"address": key[0], "port": key[1].as_u64()?, "endpoint": key[2], "packets": packets}),
-        )
-    };
-    elements.flatten().filter_map(flow).collect()
+fn parse_flow_counts(listing: &Listing) -> Vec<PacketCount> {
+    let elements = listing.sets.iter().flat_map(|set| &set.elements);
+    elements.filter_map(parse_flow_count).collect()
+}
+
+fn parse_flow_count(element: &Expr) -> Option<PacketCount> {
+    let (key, packets) = element.counted_key()?;
+    let [Expr::Text(address), Expr::Number(port), Expr::Text(endpoint)] = key else { return None };
+    Some(PacketCount { address: address.clone(), port: *port, endpoint: endpoint.clone(), packets })
 }

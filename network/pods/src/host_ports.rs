@@ -37,14 +37,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::str::FromStr;
 
 use k8s_openapi::api::core::v1::{ContainerPort, PodSpec};
 use serde_json::Value;
 use skiff_network_host::flows::Judged;
 use skiff_network_host::local_sets::is_local;
 use skiff_network_host::nft::expr::{dnat, header, ip, jump, matches};
-use skiff_network_host::nft::{Hook, Rule, Table, objects};
+use skiff_network_host::nft::{Hook, Listing, Rule, Table};
 use skiff_util::ip::Family;
 
 use super::TABLE;
@@ -124,30 +123,29 @@ impl fmt::Display for HostPortForward {
     }
 }
 
-/// Parses the text that is stored in the comment of a host port's nftables rule.
-impl FromStr for HostPortForward {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
+impl HostPortForward {
+    /// Parses the text that is stored in the comment of a host port's nftables rule. Returns `None`
+    /// for any other comment.
+    fn from_comment(text: &str) -> Option<Self> {
         let words: Vec<&str> = text.split(' ').collect();
         let [key, address, port, protocol, pod_ip, pod_port] = words.as_slice() else {
-            return Err(());
+            return None;
         };
 
         // In the parsed text, the addresses `0.0.0.0` and `::` mean that the host port is open on
         // all addresses of the node.
-        let address: IpAddr = address.parse().map_err(drop)?;
+        let address: IpAddr = address.parse().ok()?;
         let address = if address.is_unspecified() { None } else { Some(address) };
 
-        Ok(Self {
+        Some(Self {
             key: (*key).to_owned(),
             port: HostPort {
                 address,
-                port: port.parse().map_err(drop)?,
-                protocol: nft_protocol_name(protocol).ok_or(())?,
-                pod_port: pod_port.parse().map_err(drop)?,
+                port: port.parse().ok()?,
+                protocol: nft_protocol_name(protocol)?,
+                pod_port: pod_port.parse().ok()?,
             },
-            pod_ip: pod_ip.parse().map_err(drop)?,
+            pod_ip: pod_ip.parse().ok()?,
         })
     }
 }
@@ -155,17 +153,11 @@ impl FromStr for HostPortForward {
 /// The forwarded host ports of each pod on the node, by the key of the pod's veth pair.
 pub(super) type HostPortsByPod = BTreeMap<String, Vec<HostPortForward>>;
 
-/// Reads the forwarded host ports from a JSON listing of the pod network's nftables table.
-pub(super) fn host_ports_in_listing(listing: &Value) -> HostPortsByPod {
+/// Reads the forwarded host ports from a listing of the pod network's nftables table.
+pub(super) fn host_ports_in_listing(listing: &Listing) -> HostPortsByPod {
     let mut forwards = HostPortsByPod::new();
-    for object in objects(listing) {
-        if let Some(rule) = object.get("rule")
-            && rule["chain"] == HOST_PORTS_CHAIN
-            && let Some(comment) = rule["comment"].as_str()
-            && let Ok(forward) = comment.parse::<HostPortForward>()
-        {
-            forwards.entry(forward.key.clone()).or_default().push(forward);
-        }
+    for forward in listing.comments_in(HOST_PORTS_CHAIN).filter_map(HostPortForward::from_comment) {
+        forwards.entry(forward.key.clone()).or_default().push(forward);
     }
     forwards
 }
@@ -312,10 +304,10 @@ mod tests {
     #[test]
     fn rules_are_read_back_from_their_comments() {
         for forward in [udp_forward(None, 53), udp_forward(Some([192, 0, 2, 1]), 65535)] {
-            assert_eq!(forward.to_string().parse(), Ok(forward));
+            assert_eq!(HostPortForward::from_comment(&forward.to_string()), Some(forward));
         }
         for text in ["", "skiff", "k 0.0.0.0 0 icmp 10.0.0.1 1", "k 0.0.0.0 70000 tcp 10.0.0.1 1"] {
-            assert_eq!(text.parse::<HostPortForward>(), Err(()), "{text}");
+            assert_eq!(HostPortForward::from_comment(text), None, "{text}");
         }
     }
 
@@ -348,7 +340,8 @@ mod tests {
         assert_eq!(rules[0]["expr"].as_array().unwrap().len(), 3);
         assert_eq!(rules[1]["expr"].as_array().unwrap().len(), 2);
         let listing: Vec<Value> = rules.iter().map(|rule| json!({"rule": rule})).collect();
-        let mut read_back = host_ports_in_listing(&json!({"nftables": listing}));
+        let listing = serde_json::from_value(json!({"nftables": listing})).unwrap();
+        let mut read_back = host_ports_in_listing(&listing);
         read_back.values_mut().for_each(|list| list.sort());
         assert_eq!(read_back, forwards);
     }

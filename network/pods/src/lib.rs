@@ -76,7 +76,7 @@ use tracing::info;
 
 use cluster_route::remove_routing_rules;
 use delete_batch::DeleteBatch;
-use firewall::{ensure_accept_rules, remove_accept_rules};
+use firewall::{Transit, ensure_accept_rules, remove_accept_rules};
 use netlink::{
     connect_netlink, delete_link, delete_route, find_link, list_addresses, list_links,
     list_pod_network_routes,
@@ -212,8 +212,7 @@ impl PodNetwork {
 
         // Let the pods' packets through the host's firewall. The rules for traffic that only
         // passes through this node are added later, when other nodes are known.
-        let accepts_transit = false;
-        ensure_accept_rules(config.cluster_cidr, accepts_transit).await?;
+        ensure_accept_rules(config.cluster_cidr, Transit::NotNeeded).await?;
         info!(pod_cidr = %config.pod_cidr, mtu, "the pod network is set up");
         Ok(Self {
             config,

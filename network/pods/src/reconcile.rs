@@ -39,7 +39,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::TABLE;
-use super::firewall::ensure_accept_rules;
+use super::firewall::{Transit, ensure_accept_rules};
 use super::netlink::{
     InterfaceAddress, NetworkInterface, ROUTE_PROTOCOL, list_addresses, list_all_routes,
     list_links, list_pod_network_routes,
@@ -197,8 +197,7 @@ impl PodNetwork {
 
         let mut node_cache = NodeCache::default();
         let mut routing = RoutingState::new(self.config.node_ips);
-        // Whether the host's firewall must accept pod traffic that only passes through this node.
-        let mut accepts_transit = false;
+        let mut transit = Transit::NotNeeded;
 
         let mut route_repair = RepairSchedule::new("routes of the pod network");
         let mut table_repair = RepairSchedule::new("rules of table skiff-network");
@@ -254,10 +253,9 @@ impl PodNetwork {
                 route_repair.record_repair_result(outcome.map(|_| false));
 
                 // As soon as there is a second node, pod traffic may pass through this node.
-                if !accepts_transit && node_cache.peers().len() > 1 {
-                    accepts_transit = true;
-                    let outcome =
-                        ensure_accept_rules(self.config.cluster_cidr, accepts_transit).await;
+                if transit == Transit::NotNeeded && node_cache.peers().len() > 1 {
+                    transit = Transit::Needed;
+                    let outcome = ensure_accept_rules(self.config.cluster_cidr, transit).await;
                     firewall_repair.record_repair_result(outcome.map(|_| false));
                 }
             }
@@ -273,7 +271,7 @@ impl PodNetwork {
                 table_repair.record_repair_result(outcome);
             }
             if firewall_repair.take_due_repair() {
-                let outcome = ensure_accept_rules(self.config.cluster_cidr, accepts_transit).await;
+                let outcome = ensure_accept_rules(self.config.cluster_cidr, transit).await;
                 firewall_repair.record_repair_result(outcome);
             }
         }

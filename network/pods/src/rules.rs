@@ -68,7 +68,8 @@ use skiff_network_host::local_sets::LocalSets;
 use skiff_network_host::nft::expr::{
     comes_from, dnat, header, ip, masquerade, matches, meta, prefix, verdict,
 };
-use skiff_network_host::nft::{self, Hook, NftError, Rule, Table, objects};
+use skiff_network_host::nft::statement::Expr;
+use skiff_network_host::nft::{self, Hook, Listing, NftError, Rule, Table};
 use skiff_network_host::setting::Setting;
 use skiff_util::ip::{Family, Ips};
 
@@ -353,48 +354,36 @@ fn plan_adding_node_ips_to_set(
     Some(table.elements("add", set, elements))
 }
 
-/// Reads the addresses of all nodes from a JSON listing of the pod network's nftables table.
-pub(super) fn parse_all_node_ips(listing: &Value) -> Option<BTreeSet<IpAddr>> {
+/// Reads the addresses of all nodes from a listing of the pod network's nftables table.
+pub(super) fn parse_all_node_ips(listing: &Listing) -> Option<BTreeSet<IpAddr>> {
     let addresses = parse_set(listing, ALL_NODES_SET)?;
     Some(addresses.into_iter().filter_map(|address| address.parse().ok()).collect())
 }
 
-/// Reads the keys of the accounts' pods from a JSON listing of the pod network's nftables table.
-pub(super) fn parse_account_pods(listing: &Value) -> BTreeSet<String> {
+/// Reads the keys of the accounts' pods from a listing of the pod network's nftables table.
+pub(super) fn parse_account_pods(listing: &Listing) -> BTreeSet<String> {
     let links = parse_set(listing, ACCOUNT_LINKS_SET).unwrap_or_default();
     links.into_iter().filter_map(VethPair::key_in_interface_name).map(str::to_owned).collect()
 }
 
 /// Returns the elements of the set `name` in `listing`, or `None` if there is no such set.
-fn parse_set<'a>(listing: &'a Value, name: &str) -> Option<Vec<&'a str>> {
-    let mut sets = objects(listing).filter_map(|object| object.get("set"));
-    let set = sets.find(|set| set["name"] == name)?;
-    let elements = set.get("elem").and_then(Value::as_array).into_iter().flatten();
-    Some(elements.filter_map(Value::as_str).collect())
+fn parse_set<'a>(listing: &'a Listing, name: &str) -> Option<Vec<&'a str>> {
+    let set = listing.sets.iter().find(|set| set.name == name)?;
+    Some(set.elements.iter().filter_map(Expr::as_text).collect())
 }
 
-/// Reads the original kernel settings from a JSON listing of the pod network's nftables table. The
+/// Reads the original kernel settings from a listing of the pod network's nftables table. The
 /// settings are stored as comments in the chain `saved`.
-pub(super) fn parse_sysctls_saved_in_nft_table(listing: &Value) -> Vec<Setting> {
-    let mut settings = Vec::new();
-    for object in objects(listing) {
-        if let Some(rule) = object.get("rule")
-            && rule["chain"] == "saved"
-            && let Some(comment) = rule["comment"].as_str()
-            && let Some(setting) = Setting::parse(comment)
-        {
-            settings.push(setting);
-        }
-    }
-    settings
+pub(super) fn parse_sysctls_saved_in_nft_table(listing: &Listing) -> Vec<Setting> {
+    listing.comments_in("saved").filter_map(Setting::parse).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn nft_listing_of(objects: Value) -> Value {
-        json!({"nftables": objects})
+    fn nft_listing_of(objects: Value) -> Listing {
+        serde_json::from_value(json!({"nftables": objects})).unwrap()
     }
 
     #[test]

@@ -17,9 +17,9 @@ use ipnet::IpNet;
 use netlink_packet_route::route::RouteMessage;
 use parking_lot::Mutex;
 use rtnetlink::Handle;
-use serde_json::Value;
 use skiff_client::chain;
 use skiff_network_host::local_sets::LocalSets;
+use skiff_network_host::nft::Listing;
 use skiff_network_host::route::{destination, output_interface};
 use skiff_network_host::setting::{Setting, note_former, noted_former};
 use skiff_network_host::survey::{self, Used};
@@ -281,7 +281,7 @@ async fn ensure_nftables_table_and_sysctls(
 ///
 /// The values are recorded both in Skiff's nftables table (`listing`) and in `settings_file`. The
 /// file is read only if the table does not exist, because the file may be older.
-fn read_original_settings(listing: Option<&Value>, settings_file: &Path) -> Option<Vec<Setting>> {
+fn read_original_settings(listing: Option<&Listing>, settings_file: &Path) -> Option<Vec<Setting>> {
     match listing {
         Some(listing) => Some(parse_sysctls_saved_in_nft_table(listing)),
         None => noted_former(settings_file),

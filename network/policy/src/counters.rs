@@ -8,14 +8,13 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
-use serde_json::Value;
+use skiff_network_host::nft::statement::{Expr, Statement};
 use skiff_network_host::nft::{self, NftError};
 
 use crate::explain::{Connection, Verdict};
 use crate::policy::{Direction, Protocol};
 use crate::rules::{TABLE_NAME, cache, rule_counter};
 use crate::view::View;
-use crate::{items_or_empty, str_or_empty};
 
 /// Maps the name of each counter to its number of packets. The counter of a cached flow has the
 /// name `flow CLIENT SERVER PROTOCOL PORT`.
@@ -30,19 +29,16 @@ pub async fn counters() -> Result<Counters, NftError> {
         *sum = sum.saturating_add(packets);
     };
     let table = nft::observe(&["--terse", "list", "table", "inet", TABLE_NAME]).await?;
-    for rule in table.iter().flat_map(nft::objects).map(|object| &object["rule"]) {
-        let packets = items_or_empty(&rule["expr"]).iter().find_map(packet_count);
-        if let Some((name, packets)) = rule["comment"].as_str().zip(packets) {
-            add(name.to_owned(), packets);
+    for rule in table.into_iter().flat_map(|listing| listing.rules) {
+        let packets = rule.statements.iter().find_map(Statement::packets);
+        if let Some((name, packets)) = rule.comment.zip(packets) {
+            add(name, packets);
         }
     }
     for (name, _, protocol) in cache::connection_cache_sets() {
-        let set = nft::observe(&["list", "set", "inet", TABLE_NAME, &name]).await?;
-        let flows = set
-            .iter()
-            .flat_map(nft::objects)
-            .flat_map(|object| items_or_empty(&object["set"]["elem"]));
-        for (name, packets) in flows.filter_map(|flow| read_flow_counter(&flow["elem"], protocol)) {
+        let listing = nft::observe(&["list", "set", "inet", TABLE_NAME, &name]).await?;
+        let flows = listing.iter().flat_map(|listing| &listing.sets).flat_map(|set| &set.elements);
+        for (name, packets) in flows.filter_map(|flow| read_flow_counter(flow, protocol)) {
             add(name, packets);
         }
     }
@@ -78,21 +74,13 @@ impl View {
     }
 }
 
-fn packet_count(object: &Value) -> Option<u64> {
-    object["counter"]["packets"].as_u64()
-}
-
-fn read_flow_counter(element: &Value, protocol: Protocol) -> Option<(String, u64)> {
-    let [.., client, server, port] = items_or_empty(&element["val"]["concat"]) else { return None };
-    let name = format!(
-        "flow {} {} {} {port}",
-        str_or_empty(client),
-        str_or_empty(server),
-        protocol.nft_keyword()
-    );
+fn read_flow_counter(element: &Expr, protocol: Protocol) -> Option<(String, u64)> {
+    let (key, packets) = element.counted_key()?;
+    let [.., Expr::Text(client), Expr::Text(server), Expr::Number(port)] = key else { return None };
+    let name = format!("flow {client} {server} {} {port}", protocol.nft_keyword());
     // The first packet is counted twice: in this cache entry, and in the NetworkPolicy rule that
     // allowed the packet. So subtract one.
-    Some((name, packet_count(element)?.saturating_sub(1)))
+    Some((name, packets.saturating_sub(1)))
 }
 
 /// Parses a counter name of the form `flow CLIENT SERVER PROTOCOL PORT` into its four values. Such

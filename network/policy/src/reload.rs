@@ -7,8 +7,7 @@
 //! [`nft::load_table`] does the same for tables that are written in JSON. This table is written in
 //! the text syntax of `nft`.
 
-use serde_json::Value as Json;
-use skiff_network_host::nft::{self, NftError};
+use skiff_network_host::nft::{self, ListedChain, ListedSet, Listing, NftError};
 use tracing::warn;
 
 use crate::rules::{BASE_TABLE_SCRIPT, DELETE_TABLE_SCRIPT, Ruleset, TABLE, TABLE_NAME};
@@ -41,40 +40,29 @@ async fn reload_existing_table(content: &str, desired: &Ruleset) -> Result<bool,
 ///
 /// The kernel empties a deleted map at once, but a deleted set keeps its elements for the packets
 /// that are being processed. So sets can be deleted and created again safely.
-fn plan_emptying(listing: &Json, desired: &Ruleset) -> String {
+fn plan_emptying(listing: &Listing, desired: &Ruleset) -> String {
     // `flush table` deletes all rules, so that no rule refers to an object that must be deleted.
     let mut script = format!("flush table {TABLE}\n");
 
-    for (name, _) in objects_of_kind(listing, "set") {
+    for ListedSet { name, .. } in &listing.sets {
         script += &format!("delete set {TABLE} {name}\n");
     }
 
     // The elements of maps refer to chains, so handle the maps before the chains.
-    for (name, _) in objects_of_kind(listing, "map") {
+    for ListedSet { name, .. } in &listing.maps {
         let verb = if is_in_base_table("map", name) { "flush" } else { "delete" };
         script += &format!("{verb} map {TABLE} {name}\n");
     }
 
-    for (name, chain) in objects_of_kind(listing, "chain") {
+    for ListedChain { name, hook, .. } in &listing.chains {
         let is_needed = is_in_base_table("chain", name) || desired.chains.contains_key(name);
         // In `base.nft`, a chain with a hook is named after that hook.
-        let has_wrong_hook = chain.get("hook").is_some_and(|hook| hook != name);
+        let has_wrong_hook = !hook.is_empty() && hook != name;
         if !is_needed || has_wrong_hook {
             script += &format!("delete chain {TABLE} {name}\n");
         }
     }
     script
-}
-
-/// Returns the name and the fields of each object of one kind, such as `chain`, in `listing`.
-fn objects_of_kind<'a>(
-    listing: &'a Json,
-    kind: &'a str,
-) -> impl Iterator<Item = (&'a str, &'a Json)> {
-    nft::objects(listing).filter_map(move |object| {
-        let fields = object.get(kind)?;
-        Some((fields["name"].as_str()?, fields))
-    })
 }
 
 /// Returns whether `base.nft` declares an object of this kind with this name.

@@ -121,7 +121,7 @@ pub async fn teardown() -> Result<(), NftError> {
 /// nor flushed.
 pub(crate) async fn policy_table_has_rules() -> bool {
     let chain = nft::observe(&["list", "chain", "inet", TABLE_NAME, "deny"]).await;
-    chain.iter().flatten().flat_map(nft::objects).any(|object| object["rule"].is_object())
+    chain.is_ok_and(|listing| listing.is_some_and(|listing| !listing.rules.is_empty()))
 }
 
 /// Returns whether `desired` differs from `observed` only by additional pods in its sets. Such a

@@ -295,24 +295,6 @@ pub(crate) fn plan_table_content(family: Family, desired: &Fragment) -> Vec<Json
     commands
 }
 
-/// Plans the commands that delete the proxy's table and create it again with `desired`.
-///
-/// This function exists for other programs. The proxy itself calls [`nft::load_table`].
-pub fn plan_replacement(family: Family, desired: &Fragment) -> Vec<Json> {
-    let mut commands = Table::of(family, TABLE).renew();
-    commands.extend(plan_table_content(family, desired));
-    commands
-}
-
-/// Plans the commands that replace the content of the proxy's table with `desired`. The sets of
-/// clients for session affinity are kept. `listing` is the current table in the JSON format of
-/// `nft`.
-///
-/// This function exists for other programs. The proxy itself calls [`nft::load_table`].
-pub fn plan_reload(family: Family, desired: &Fragment, listing: &Json) -> Vec<Json> {
-    nft::plan_reload(Table::of(family, TABLE), listing, plan_table_content(family, desired))
-}
-
 /// Plans the commands that change `observed` into `desired`. Parts that are equal in both get no
 /// command.
 ///

@@ -8,9 +8,11 @@
 //! appends such a command. This does not work for a table that the transaction deletes, so Skiff
 //! deletes a table by sending the request to the kernel itself.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use nix::libc;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
 use super::{NftProcessRecord, Syntax, Transaction};
@@ -35,6 +37,21 @@ struct ChangedTable {
     is_deleted: bool,
 }
 
+/// The input of a transaction in the JSON syntax.
+#[derive(Deserialize, Serialize)]
+struct JsonInput {
+    nftables: Vec<Json>,
+}
+
+/// The fields of a command that say which object it changes.
+#[derive(Deserialize)]
+struct Target {
+    family: String,
+    name: Option<String>,
+    /// The table that contains the object. It is `None` if the object is a table.
+    table: Option<String>,
+}
+
 /// Runs a transaction that changes one table, without letting `nft` read the other tables. Returns
 /// whether this has succeeded. If not, nothing has changed.
 pub(super) async fn run_without_reading_other_tables(transaction: Transaction<'_>) -> bool {
@@ -50,11 +67,11 @@ pub(super) async fn run_without_reading_other_tables(transaction: Transaction<'_
 fn append_listing(transaction: Transaction<'_>) -> Option<(ChangedTable, String)> {
     match transaction.syntax {
         Syntax::Json => {
-            let mut input: Json = serde_json::from_str(transaction.input).ok()?;
-            let commands = input.get_mut("nftables")?.as_array_mut()?;
+            let mut input: JsonInput = serde_json::from_str(transaction.input).ok()?;
+            let commands = &mut input.nftables;
             let table = table_of_command(commands.last()?)?;
             commands.push(json!({"list": {"table": {"family": table.family, "name": table.name}}}));
-            Some((table, input.to_string()))
+            Some((table, serde_json::to_string(&input).ok()?))
         }
         Syntax::Text => {
             let table = table_of_script(transaction.input)?;
@@ -67,12 +84,12 @@ fn append_listing(transaction: Transaction<'_>) -> Option<(ChangedTable, String)
 
 /// Finds the table in a command of the form `{VERB: {KIND: FIELDS}}`.
 fn table_of_command(command: &Json) -> Option<ChangedTable> {
-    let (verb, object) = command.as_object()?.iter().next()?;
-    let (kind, fields) = object.as_object()?.iter().next()?;
-    let name_field = if kind == "table" { "name" } else { "table" };
+    let mut verbs = BTreeMap::<String, BTreeMap<String, Target>>::deserialize(command).ok()?;
+    let (verb, mut kinds) = verbs.pop_first()?;
+    let (kind, target) = kinds.pop_first()?;
     Some(ChangedTable {
-        family: fields.get("family")?.as_str()?.to_owned(),
-        name: fields.get(name_field)?.as_str()?.to_owned(),
+        family: target.family,
+        name: if kind == "table" { target.name? } else { target.table? },
         is_deleted: verb == "delete" && kind == "table",
     })
 }

@@ -1,5 +1,6 @@
 //! Changes and reads nftables rules by running the `nft` binary. [`Table`] and [`expr`] build the
-//! commands, and each transaction runs in its own `nft` process.
+//! commands, and each transaction runs in its own `nft` process. [`Listing`] and [`statement`]
+//! describe the tables that `nft` prints.
 //!
 //! A change takes effect about 3 ms after it was planned. After a transaction with deletions, `nft`
 //! needs up to 20 ms to exit. When it closes its socket, it must wait until the kernel has freed
@@ -11,7 +12,9 @@
 
 mod crash;
 pub mod expr;
+mod listing;
 mod reload;
+pub mod statement;
 mod table;
 
 use std::collections::VecDeque;
@@ -27,7 +30,8 @@ use serde_json::{Value as Json, json};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-pub use reload::{load_table, plan_reload};
+pub use listing::{ListedChain, ListedRule, ListedSet, ListedTable, Listing};
+pub use reload::load_table;
 pub use table::{Hook, Rule, Table};
 
 /// How long the ID of an `nft` process is remembered after the process exits, because notifications
@@ -81,7 +85,7 @@ pub enum NftError {
     /// `nft` could not be run.
     #[error("cannot run nft")]
     Run(#[source] io::Error),
-    /// The output of `nft` is not JSON.
+    /// The output of `nft` is not a listing in JSON.
     #[error("cannot parse the output of nft as JSON")]
     Json(#[from] serde_json::Error),
 }
@@ -184,9 +188,9 @@ impl<'a> Transaction<'a> {
     }
 }
 
-/// Runs `nft -j` with the arguments `words`, and returns its JSON output. Returns `None` if the
+/// Runs `nft -j` with the arguments `words`, and returns what it lists. Returns `None` if the
 /// requested object does not exist, or if `nft` is not installed.
-pub async fn observe(words: &[&str]) -> Result<Option<Json>, NftError> {
+pub async fn observe(words: &[&str]) -> Result<Option<Listing>, NftError> {
     let output = match Command::new("nft").arg("-j").args(words).output().await {
         Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other.map_err(NftError::Run)?,
@@ -207,11 +211,6 @@ pub async fn observe(words: &[&str]) -> Result<Option<Json>, NftError> {
 pub fn interface_name(index: u32) -> Option<String> {
     let name = nix::net::if_::if_indextoname(index).ok()?.into_string().ok()?;
     (!name.is_empty() && !name.contains(['"', '\\', '*', '@'])).then_some(name)
-}
-
-/// Iterates over the tables, chains, rules and sets in the JSON output of `nft list`.
-pub fn objects(listing: &Json) -> impl Iterator<Item = &Json> {
-    listing["nftables"].as_array().into_iter().flatten()
 }
 
 fn fail_if_ended_by_signal(status: ExitStatus) -> Result<(), NftError> {

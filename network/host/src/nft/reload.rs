@@ -10,21 +10,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::Deserialize;
 use serde_json::Value as Json;
 use tracing::warn;
 
-use super::{NftError, Table, apply, objects, observe};
-
-/// The kinds of objects that a reload keeps or deletes. The elements of maps can refer to chains,
-/// so maps must be deleted before chains.
-const OBJECT_KINDS: [&str; 3] = ["set", "map", "chain"];
-
-/// The fields that must be equal in an existing object and in its new declaration. If one of them
-/// differs, the object is deleted and created again.
-///
-/// The fields `flags` and `gc-interval` are not compared, because `nft` does not always list them
-/// as they were declared. So a release that changes these fields of a set must also rename the set.
-const DEFINING_FIELDS: [&str; 7] = ["type", "map", "timeout", "size", "hook", "prio", "policy"];
+use super::{ListedChain, ListedSet, Listing, NftError, Table, apply, observe};
 
 /// The kind and the name of a chain, set or map, such as `("chain", "output")`.
 type ObjectId = (&'static str, String);
@@ -61,62 +51,108 @@ async fn reload_existing_table(
     let Some(listing) = observe(&["-t", "list", "table", table.family, table.name]).await? else {
         return Ok(false);
     };
-    let commands = plan_reload(table, &listing, plan_content());
-    drop(listing);
+    let commands = plan_reload(table, listing, plan_content());
     apply(commands).await?;
     Ok(true)
 }
 
-/// Plans the commands that give an existing table a new content. `listing` is the existing table in
-/// the JSON format of `nft`, and `content` has the commands that would fill an empty table.
+/// Plans the commands that give an existing table a new content. `listing` is the existing table,
+/// and `content` has the commands that would fill an empty table.
 ///
 /// A set with a time-out keeps its elements, because packets have added them. For example, such a
 /// set remembers the clients of a Service with session affinity.
-pub fn plan_reload(table: Table<'_>, listing: &Json, mut content: Vec<Json>) -> Vec<Json> {
-    let declarations: BTreeMap<ObjectId, &Json> =
-        content.iter().filter_map(declared_object).collect();
+fn plan_reload(table: Table<'_>, listing: Listing, mut content: Vec<Json>) -> Vec<Json> {
+    let declared = content.iter().filter_map(Object::declared_by);
+    let declarations: BTreeMap<ObjectId, Object> =
+        declared.map(|object| (object.id(), object)).collect();
 
     // `add table` switches the table on again if somebody has made it dormant. `flush table`
     // deletes all rules, so that no rule refers to an object that must be deleted.
     let mut commands = vec![table.itself("add"), table.itself("flush")];
 
+    // The elements of maps can refer to chains, so maps must be deleted before chains.
+    let sets = listing.sets.into_iter().map(Object::Set);
+    let maps = listing.maps.into_iter().map(Object::Map);
+    let chains = listing.chains.into_iter().map(Object::Chain);
     let mut kept = BTreeSet::new();
-    for kind in OBJECT_KINDS {
-        for existing in objects(listing).filter_map(|object| object.get(kind)) {
-            let Some(name) = existing["name"].as_str() else { continue };
-            let id = (kind, name.to_owned());
-            let is_reusable =
-                declarations.get(&id).is_some_and(|new| has_same_definition(existing, new));
-            if !is_reusable {
-                commands.push(table.named("delete", kind, name));
-                continue;
-            }
-
-            if kind != "chain" && existing.get("timeout").is_none() {
-                commands.push(table.named("flush", kind, name));
-            }
-            kept.insert(id);
+    for existing in sets.chain(maps).chain(chains) {
+        let id = existing.id();
+        let (kind, name) = &id;
+        let is_reusable = declarations.get(&id).is_some_and(|new| new.is_defined_like(&existing));
+        if !is_reusable {
+            commands.push(table.named("delete", kind, name));
+            continue;
         }
+
+        if let Object::Set(set) | Object::Map(set) = &existing
+            && set.timeout_seconds.is_none()
+        {
+            commands.push(table.named("flush", kind, name));
+        }
+        kept.insert(id);
     }
 
     // Do not declare the kept objects again. `nft` adds flags to some sets when it creates them,
     // and the kernel would refuse a second declaration without these flags.
-    content.retain(|command| declared_object(command).is_none_or(|(id, _)| !kept.contains(&id)));
+    content.retain(|command| {
+        Object::declared_by(command).is_none_or(|object| !kept.contains(&object.id()))
+    });
     commands.extend(content);
     commands
 }
 
-/// If `command` creates a chain, set or map, returns that object's ID and its fields.
-fn declared_object(command: &Json) -> Option<(ObjectId, &Json)> {
-    OBJECT_KINDS.into_iter().find_map(|kind| {
-        let fields = command["add"].get(kind)?;
-        let name = fields["name"].as_str()?;
-        Some(((kind, name.to_owned()), fields))
-    })
+/// An object that a reload keeps or deletes.
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Object {
+    Set(ListedSet),
+    Map(ListedSet),
+    Chain(ListedChain),
 }
 
-fn has_same_definition(existing: &Json, declared: &Json) -> bool {
-    DEFINING_FIELDS.into_iter().all(|field| existing[field] == declared[field])
+/// A command that creates a chain, set or map.
+#[derive(Deserialize)]
+struct Declaration {
+    add: Object,
+}
+
+impl Object {
+    /// If `command` creates a chain, set or map, returns that object.
+    fn declared_by(command: &Json) -> Option<Self> {
+        Declaration::deserialize(command).ok().map(|declaration| declaration.add)
+    }
+
+    fn id(&self) -> ObjectId {
+        match self {
+            Self::Set(set) => ("set", set.name.clone()),
+            Self::Map(map) => ("map", map.name.clone()),
+            Self::Chain(chain) => ("chain", chain.name.clone()),
+        }
+    }
+
+    /// Returns whether both objects have the same definition. If not, the existing object must be
+    /// deleted and created again.
+    ///
+    /// The fields `flags` and `gc-interval` are not compared, because `nft` does not always list
+    /// them as they were declared. So if you change these fields of a set, also rename the set.
+    fn is_defined_like(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Set(own), Self::Set(other)) | (Self::Map(own), Self::Map(other)) => {
+                own.key_type == other.key_type
+                    && own.value_type == other.value_type
+                    && own.timeout_seconds == other.timeout_seconds
+                    && own.size == other.size
+                    && own.policy == other.policy
+            }
+            (Self::Chain(own), Self::Chain(other)) => {
+                own.kind == other.kind
+                    && own.hook == other.hook
+                    && own.priority == other.priority
+                    && own.policy == other.policy
+            }
+            _ => false,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -139,7 +175,8 @@ mod tests {
             let (kind, fields) = object.as_object().unwrap().iter().next().unwrap();
             format!("{verb} {kind} {}", fields["name"].as_str().unwrap())
         };
-        plan_reload(TABLE, &json!({"nftables": listed}), content).iter().map(as_text).collect()
+        let listing = serde_json::from_value(json!({"nftables": listed})).unwrap();
+        plan_reload(TABLE, listing, content).iter().map(as_text).collect()
     }
 
     #[test]

@@ -6,16 +6,16 @@
 
 use std::io;
 
-use serde_json::Value;
-use skiff_network_host::nft::objects;
+use skiff_network_host::nft::statement::Statement;
+use skiff_network_host::nft::{ListedChain, Listing};
 use skiff_util::ip::{Cidrs, Family};
 use tokio::process::Command;
 
 use super::walk::TableSimulator;
 use super::{
-    Packet, accepts_outgoing_traffic, chain_and_statements, desired_accept_rules,
-    find_kill_switches, iptables, legacy_table_names, observe_foreign_tables,
-    parse_table_family_and_name, rules_of, table_handles_family, table_has_flag, vpn,
+    Packet, Transit, accepts_outgoing_traffic, chain_and_statements, decode_statements,
+    desired_accept_rules, find_kill_switches, has_chain, iptables, legacy_table_names,
+    observe_foreign_tables, table_handles_family, vpn,
 };
 
 /// The service proxy translates destination addresses (DNAT) at this nftables chain priority.
@@ -30,10 +30,10 @@ pub struct Firewall {
 
 #[derive(Debug)]
 struct HostFirewallTable {
-    listing: Value,
-    /// This firewall table as `iptables-nft-save` prints it, translated into `nft`'s JSON format.
-    /// It is JSON null if that command does not show the table.
-    iptables_listing: Value,
+    listing: Listing,
+    /// This firewall table as `iptables-nft-save` prints it. The listing is empty if that command
+    /// does not show the table.
+    iptables_listing: Listing,
     is_legacy: bool,
 }
 
@@ -85,7 +85,7 @@ impl Firewall {
             if !legacy_table_names(family)?.is_empty() {
                 let legacy = |listing| HostFirewallTable {
                     listing,
-                    iptables_listing: Value::Null,
+                    iptables_listing: Listing::default(),
                     is_legacy: true,
                 };
                 tables
@@ -94,19 +94,18 @@ impl Firewall {
         }
         let listings = observe_foreign_tables(can_drop_packets, &["list", "table"]).await;
         for listing in listings.map_err(io::Error::other)? {
-            let table = parse_table_family_and_name(&listing);
+            let table = &listing.table;
             if table.name == super::FIREWALLD_RELOAD_TABLE {
                 continue;
             }
-            let is_same_table = |other: &&Value| {
-                let other = parse_table_family_and_name(other);
-                other.family == table.family && other.name == table.name
+            let is_same_table = |other: &&Listing| {
+                other.table.family == table.family && other.table.name == table.name
             };
             let iptables_listing =
                 iptables_listings.iter().find(is_same_table).cloned().unwrap_or_default();
             tables.push(HostFirewallTable { listing, iptables_listing, is_legacy: false });
         }
-        tables.retain(|table| !table_has_flag(&table.listing, "dormant"));
+        tables.retain(|table| !table.listing.table.has_flag("dormant"));
         Ok(Self { tables, cluster })
     }
 
@@ -118,53 +117,52 @@ impl Firewall {
     /// Returns whether the blocking firewall chain `obstacle` belongs to a VPN client. Such a chain
     /// is in a VPN client's table, or leads to a rule that blocks traffic outside the VPN.
     pub fn is_of_vpn(&self, obstacle: &Obstacle) -> bool {
-        self.tables.iter().map(|table| &table.listing).any(|table| {
-            let has_switch = find_kill_switches(table)
+        self.tables.iter().map(|table| &table.listing).any(|listing| {
+            let has_switch = find_kill_switches(listing)
                 .keys()
                 .any(|chain| obstacle.trail.iter().any(|entered| entered == chain));
-            let in_output = vpn::output_chains_blocking_non_vpn_traffic(table)
+            let in_output = vpn::output_chains_blocking_non_vpn_traffic(listing)
                 .contains(&obstacle.chain.as_str());
-            (parse_table_family_and_name(table).family, parse_table_family_and_name(table).name)
-                == (&obstacle.family, &obstacle.table)
-                && (has_switch || in_output || vpn::is_vpn_client_table(table))
+            listing.table.family == obstacle.family
+                && listing.table.name == obstacle.table
+                && (has_switch || in_output || vpn::is_vpn_client_table(listing))
         })
     }
 }
 
 impl HostFirewallTable {
     fn obstacles(&self, packet: &Packet, cluster: Cidrs) -> Vec<Obstacle> {
-        let mut accepts = desired_accept_rules(&self.listing, cluster, true);
-        if self.is_legacy || table_has_flag(&self.listing, "owner") {
-            accepts.clear();
-        }
-        let accepts = accepts
-            .iter()
-            .flat_map(|(chain, rules)| rules.iter().map(move |rule| (*chain, rule.as_slice())));
-        let switches = find_kill_switches(&self.listing);
         // Simulate the firewall with the agent's accept rules for pod traffic in place. These rules
         // go to the start of their chain. There is one exception, if the chain has a VPN's blocking
         // rule: a rule that lets packets leave the cluster goes after that blocking rule. The sort
         // is stable, so Skiff's rule comes first if two positions are equal.
-        let position_of = |(chain, rule)| match switches.get(chain) {
-            Some(switch_position) if accepts_outgoing_traffic(rule) => switch_position + 1,
-            _ => 0,
-        };
-        let accepts = accepts.map(|rule| (position_of(rule), rule));
-        let mut rules =
-            Vec::from_iter(accepts.chain(self.translated_rules().into_iter().enumerate()));
+        let accept_rules = self.accept_rules(cluster);
+        let switches = find_kill_switches(&self.listing);
+        let mut rules = Vec::new();
+        for (chain, statements) in &accept_rules {
+            let position = match switches.get(*chain) {
+                Some(switch_position) if accepts_outgoing_traffic(statements) => {
+                    switch_position + 1
+                }
+                _ => 0,
+            };
+            rules.push((position, (*chain, statements.as_slice())));
+        }
+        rules.extend(self.translated_rules().into_iter().enumerate());
         rules.sort_by_key(|(position, _)| *position);
-        let chains = TableSimulator::new(&self.listing, rules.into_iter().map(|(_, rule)| rule));
-        let bases = objects(&self.listing).map(|object| &object["chain"]);
-        let table = parse_table_family_and_name(&self.listing);
+
+        let simulator = TableSimulator::new(&self.listing, rules.into_iter().map(|(_, rule)| rule));
+        let table = &self.listing.table;
+        let bases = self.listing.chains.iter();
         let obstacles = bases
-            .filter(|base| packet_enters_chain(packet, table.family, base))
+            .filter(|base| packet_enters_chain(packet, &table.family, base))
             .filter_map(|base| {
-                let outcome = chains.simulate_packet(base, packet);
+                let outcome = simulator.simulate_packet(base, packet);
                 Some(Obstacle {
                     tool: self.tool_that_edits_firewall_chain(base),
-                    family: table.family.to_owned(),
-                    table: table.name.to_owned(),
-                    chain: base["name"].as_str()?.to_owned(),
+                    family: table.family.clone(),
+                    table: table.name.clone(),
+                    chain: base.name.clone(),
                     dropped_in: outcome.dropped_in?,
                     trail: outcome.trail,
                     is_certain: !outcome.may_pass,
@@ -173,19 +171,31 @@ impl HostFirewallTable {
         obstacles.collect()
     }
 
+    /// Returns the rules that the agent adds to this table, each with the name of its chain.
+    fn accept_rules(&self, cluster: Cidrs) -> Vec<(&str, Vec<Statement>)> {
+        if self.is_legacy || self.listing.table.has_flag("owner") {
+            return Vec::new();
+        }
+        let mut accept_rules = Vec::new();
+        for (chain, rules) in desired_accept_rules(&self.listing, cluster, Transit::Needed) {
+            accept_rules.extend(rules.iter().map(|rule| (chain, decode_statements(rule))));
+        }
+        accept_rules
+    }
+
     /// Returns each rule of the table as its chain's name and its statements. `nft` does not show
     /// the details of iptables extensions. So a rule with an extension is replaced with the same
     /// rule from `iptables-nft-save`.
-    fn translated_rules(&self) -> Vec<(&str, &[Value])> {
-        let mut rules: Vec<_> = rules_of(&self.listing).filter_map(chain_and_statements).collect();
+    fn translated_rules(&self) -> Vec<(&str, &[Statement])> {
+        let mut rules: Vec<_> = self.listing.rules.iter().map(chain_and_statements).collect();
         for chain in rules.chunk_by_mut(|rule, next| rule.0 == next.0) {
-            let saved = rules_of(&self.iptables_listing).filter_map(chain_and_statements);
+            let saved = self.iptables_listing.rules.iter().map(chain_and_statements);
             let saved: Vec<_> = saved.filter(|rule| rule.0 == chain[0].0).collect();
             if saved.len() != chain.len() {
                 continue;
             }
             for (rule, saved) in chain.iter_mut().zip(saved) {
-                if rule.1.iter().any(|statement| statement.get("xt").is_some()) {
+                if rule.1.iter().any(|statement| matches!(statement, Statement::Xt(_))) {
                     *rule = saved;
                 }
             }
@@ -193,14 +203,12 @@ impl HostFirewallTable {
         rules
     }
 
-    fn tool_that_edits_firewall_chain(&self, base: &Value) -> Tool {
+    fn tool_that_edits_firewall_chain(&self, base: &ListedChain) -> Tool {
         if self.is_legacy {
             Tool::IptablesLegacy
-        } else if table_has_flag(&self.listing, "owner") {
+        } else if self.listing.table.has_flag("owner") {
             Tool::Owner
-        } else if objects(&self.iptables_listing)
-            .any(|object| object["chain"]["name"] == base["name"])
-        {
+        } else if has_chain(&self.iptables_listing, &base.name) {
             Tool::Iptables
         } else {
             Tool::Nft
@@ -208,27 +216,26 @@ impl HostFirewallTable {
     }
 }
 
-fn can_drop_packets(chain: &Value) -> bool {
-    chain["type"] == "filter" || chain["type"] == "route"
+fn can_drop_packets(chain: &ListedChain) -> bool {
+    chain.kind == "filter" || chain.kind == "route"
 }
 
 /// Returns whether the kernel would run the base chain `base` for `packet`. This depends on the
 /// chain's hook and on the family of its table.
-fn packet_enters_chain(packet: &Packet, table_family: &str, base: &Value) -> bool {
+fn packet_enters_chain(packet: &Packet, table_family: &str, base: &ListedChain) -> bool {
     let is_incoming = packet.input.is_some();
     let is_outgoing = packet.output.is_some();
-    let is_chain_device = |interface: &Option<String>| match (interface.as_deref(), &base["dev"]) {
+    let is_chain_device = |interface: &Option<String>| match (interface.as_deref(), &base.devices) {
         (None, _) => false,
-        (Some(name), Value::Array(devices)) => devices.iter().any(|device| device == name),
+        (Some(name), Some(devices)) => devices.as_slice().iter().any(|device| device == name),
         // Old versions of `nft` do not show the chain's device. Assume that the chain applies to
         // every interface except the loopback and Skiff's interfaces.
-        (Some(name), Value::Null) => name != "lo" && !name.starts_with("skiff"),
-        (Some(name), device) => device == name,
+        (Some(name), None) => name != "lo" && !name.starts_with("skiff"),
     };
     // `packet` has the destination after DNAT. A chain that runs before DNAT sees a different
     // destination, so such a chain is skipped for translated packets.
-    let runs_before_dnat = base["prio"].as_i64().is_some_and(|priority| priority < DNAT_PRIORITY);
-    let at_hook = match base["hook"].as_str().unwrap_or_default() {
+    let runs_before_dnat = base.priority.is_some_and(|priority| priority < DNAT_PRIORITY);
+    let at_hook = match base.hook.as_str() {
         "ingress" => is_chain_device(&packet.input) && !packet.is_translated,
         "prerouting" => is_incoming && !(runs_before_dnat && packet.is_translated),
         "input" => !is_outgoing,
@@ -244,8 +251,8 @@ fn packet_enters_chain(packet: &Packet, table_family: &str, base: &Value) -> boo
 }
 
 /// Runs `iptables-nft-save` or `iptables-legacy-save` (or their IPv6 versions), as chosen by
-/// `back_end`. Returns the tables, translated into `nft`'s JSON format.
-async fn read_iptables_tables(family: Family, back_end: &str) -> io::Result<Vec<Value>> {
+/// `back_end`. Returns the tables, translated into nftables rules.
+async fn read_iptables_tables(family: Family, back_end: &str) -> io::Result<Vec<Listing>> {
     let program = format!("{}tables-{back_end}-save", family.nft());
     let failed = |why: &str| io::Error::other(format!("{program} failed: {}", why.trim()));
     let output = Command::new(&program).output().await.map_err(|err| failed(&err.to_string()))?;
@@ -308,7 +315,8 @@ mod tests {
     fn drop_certainty(packet: &Packet, policy: &str, rules: &str) -> Option<bool> {
         let saved = format!("*filter\n:INPUT {policy} [0:0];{rules}\nCOMMIT").replace(';', "\n-A ");
         let listing = iptables::translate_to_nft_listings(&saved, packet.family()).remove(0);
-        let table = HostFirewallTable { listing, iptables_listing: Value::Null, is_legacy: true };
+        let table =
+            HostFirewallTable { listing, iptables_listing: Listing::default(), is_legacy: true };
         let obstacles = table.obstacles(packet, "10.244.0.0/16".parse().unwrap());
         obstacles.first().map(|obstacle| obstacle.is_certain)
     }

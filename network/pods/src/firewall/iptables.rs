@@ -1,5 +1,4 @@
-//! Translates the output of `iptables-save` into `nft`'s JSON format, so that `walk` can evaluate
-//! it.
+//! Translates the output of `iptables-save` into nftables rules, so that `walk` can evaluate them.
 //!
 //! This is needed because `nft` cannot see the rules of iptables-legacy at all. For the rules of
 //! iptables-nft, it shows only the names of their extensions, without the options. An option that
@@ -7,32 +6,41 @@
 
 use serde_json::{Value, json};
 use skiff_network_host::nft::expr::{fib, goto, header, ip, jump, matches, meta, prefix, verdict};
+use skiff_network_host::nft::{ListedChain, ListedRule, Listing};
 use skiff_util::ip::Family;
+
+use super::decode_statements;
 
 /// Translates the output of `iptables-save` into one nftables listing for each table. Skips the
 /// `nat` table, which does not drop packets.
-pub(super) fn translate_to_nft_listings(saved: &str, family: Family) -> Vec<Value> {
+pub(super) fn translate_to_nft_listings(saved: &str, family: Family) -> Vec<Listing> {
     let mut tables = Vec::new();
-    let mut objects = Vec::new();
-    let mut table = "";
+    let mut listing = Listing::default();
     for line in saved.lines() {
         match split_words(line).as_slice() {
             [name] if name.starts_with('*') => {
-                table = name.trim_start_matches('*');
-                objects = vec![json!({"table": {"family": family.nft(), "name": table}})];
+                listing = Listing::default();
+                family.nft().clone_into(&mut listing.table.family);
+                name.trim_start_matches('*').clone_into(&mut listing.table.name);
             }
             [name, policy, ..] if name.starts_with(':') && *policy != "-" => {
                 let name = name.trim_start_matches(':');
-                let priority = if matches!(table, "raw" | "mangle") { -150 } else { 0 };
-                objects.push(json!({"chain": {"name": name, "type": "filter", "prio": priority,
-                    "hook": name.to_lowercase(), "policy": policy.to_lowercase()}}));
+                let runs_early = matches!(listing.table.name.as_str(), "raw" | "mangle");
+                listing.chains.push(ListedChain {
+                    name: name.to_owned(),
+                    kind: "filter".to_owned(),
+                    hook: name.to_lowercase(),
+                    priority: Some(if runs_early { -150 } else { 0 }),
+                    policy: policy.to_lowercase(),
+                    ..ListedChain::default()
+                });
             }
-            ["-A", chain, options @ ..] => {
-                objects.push(
-                    json!({"rule": {"chain": chain, "expr": translate_rule(options, family)}}),
-                );
-            }
-            ["COMMIT"] if table != "nat" => tables.push(json!({"nftables": objects})),
+            ["-A", chain, options @ ..] => listing.rules.push(ListedRule {
+                chain: (*chain).to_owned(),
+                statements: decode_statements(&translate_rule(options, family)),
+                ..ListedRule::default()
+            }),
+            ["COMMIT"] if listing.table.name != "nat" => tables.push(std::mem::take(&mut listing)),
             _ => {}
         }
     }

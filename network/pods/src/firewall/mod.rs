@@ -67,7 +67,8 @@ use std::io;
 use serde_json::{Value, json};
 use skiff_network_host::local;
 use skiff_network_host::nft::expr::{SERVICE_MARK, ip, jump, matches, meta, prefix, verdict};
-use skiff_network_host::nft::{self, NftError, Table, objects};
+use skiff_network_host::nft::statement::{Names, Statement, Verdict};
+use skiff_network_host::nft::{self, ListedChain, ListedRule, Listing, NftError};
 use skiff_util::ip::{Cidrs, Family};
 use tokio::process::Command;
 use tokio::sync::Notify;
@@ -92,6 +93,15 @@ const MARKED_PACKETS_CHAIN: &str = "skiff-marked";
 /// Skiff does not report it as a problem.
 const FIREWALLD_RELOAD_TABLE: &str = "firewalld_policy_drop";
 
+/// Says whether the host's firewall must accept pod traffic that only passes through this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Transit {
+    /// No other node is known, so no such traffic is expected.
+    NotNeeded,
+    /// The cluster has other nodes.
+    Needed,
+}
+
 static UNMANAGED_RULES_FOUND: Notify = Notify::const_new();
 
 /// Waits until the agent leaves firewall rules alone although they may block pods. The agent cannot
@@ -102,26 +112,25 @@ pub async fn left_alone() {
 }
 
 /// Adds the missing accept rules for pods to the host's firewall. Returns whether anything had to
-/// be changed. If `transit` is true, traffic that only passes through this node is accepted too.
+/// be changed.
 pub(super) async fn ensure_accept_rules(
     cluster: Cidrs,
-    transit: bool,
+    transit: Transit,
 ) -> Result<bool, NetworkError> {
     let mut has_changes = false;
     let has_legacy_filter =
         |family| legacy_table_names(family).is_ok_and(|names| names.contains("filter"));
     let mut has_unmanaged_rules = cluster.families().any(has_legacy_filter);
     let tables = observe_filter_tables(&Vec::from_iter(cluster.families())).await?;
-    let is_reloading = tables
-        .iter()
-        .any(|table| parse_table_family_and_name(table).name == FIREWALLD_RELOAD_TABLE);
-    for table in tables {
-        let is_owned = table_has_flag(&table, "owner");
-        has_unmanaged_rules |=
-            is_owned || vpn::is_vpn_client_table(&table) || !find_kill_switches(&table).is_empty();
-        has_unmanaged_rules |= !vpn::output_chains_blocking_non_vpn_traffic(&table).is_empty();
+    let is_reloading = tables.iter().any(|listing| listing.table.name == FIREWALLD_RELOAD_TABLE);
+    for listing in tables {
+        let is_owned = listing.table.has_flag("owner");
+        has_unmanaged_rules |= is_owned
+            || vpn::is_vpn_client_table(&listing)
+            || !find_kill_switches(&listing).is_empty();
+        has_unmanaged_rules |= !vpn::output_chains_blocking_non_vpn_traffic(&listing).is_empty();
         if !is_owned {
-            let commands = plan_accept_rules(&table, cluster, transit);
+            let commands = plan_accept_rules(&listing, cluster, transit);
             has_changes |= !commands.is_empty();
             nft::apply(commands).await?;
         }
@@ -134,8 +143,8 @@ pub(super) async fn ensure_accept_rules(
 
 /// Removes all rules that Skiff has added to the host's firewall.
 pub(super) async fn remove_accept_rules() -> Result<(), NetworkError> {
-    for table in observe_filter_tables(&Family::ALL).await? {
-        nft::apply(plan_remove_skiff_rules(&table)).await?;
+    for listing in observe_filter_tables(&Family::ALL).await? {
+        nft::apply(plan_removal_of_rules_and_chain(&listing)).await?;
     }
     Ok(())
 }
@@ -149,13 +158,12 @@ fn legacy_table_names(family: Family) -> io::Result<String> {
     }
 }
 
-/// Returns the JSON listing of each table of the host's firewall that filters packets of
+/// Returns the listing of each table of the host's firewall that filters packets of
 /// `families`.
-async fn observe_filter_tables(families: &[Family]) -> Result<Vec<Value>, NftError> {
-    let is_filter_chain = |chain: &Value| {
-        let family = chain["family"].as_str().unwrap_or_default();
+async fn observe_filter_tables(families: &[Family]) -> Result<Vec<Listing>, NftError> {
+    let is_filter_chain = |chain: &ListedChain| {
         (forward_or_input_hook(chain).is_some() || vpn::filters_output(chain))
-            && families.iter().any(|ip_family| table_handles_family(family, *ip_family))
+            && families.iter().any(|ip_family| table_handles_family(&chain.family, *ip_family))
     };
     // First list the tables without the elements of their sets (`-t`), because sets can be large.
     // If a table then seems to belong to a VPN client, list the elements too. They may show that
@@ -167,20 +175,20 @@ async fn observe_filter_tables(families: &[Family]) -> Result<Vec<Value>, NftErr
     }
 }
 
-/// Returns the JSON listings of nftables tables that other software has created.
+/// Returns the listings of nftables tables that other software has created.
 ///
 /// A table is included only if `wanted` returns true for one of its chains. `list` contains the
 /// `nft` arguments that list a table, such as `list table`.
 async fn observe_foreign_tables(
-    wanted: impl Fn(&Value) -> bool,
+    wanted: impl Fn(&ListedChain) -> bool,
     list: &[&str],
-) -> Result<Vec<Value>, NftError> {
-    let Some(chains) = nft::observe(&["list", "chains"]).await? else { return Ok(Vec::new()) };
-    let tables: BTreeSet<_> = objects(&chains)
-        .map(|object| &object["chain"])
-        .filter(|chain| wanted(chain))
-        .filter_map(|chain| Some((chain["family"].as_str()?, chain["table"].as_str()?)))
-        .filter(|(_, table)| !table.starts_with("skiff-"))
+) -> Result<Vec<Listing>, NftError> {
+    let Some(all) = nft::observe(&["list", "chains"]).await? else { return Ok(Vec::new()) };
+    let tables: BTreeSet<_> = all
+        .chains
+        .iter()
+        .filter(|chain| wanted(chain) && !chain.table.starts_with("skiff-"))
+        .map(|chain| (chain.family.as_str(), chain.table.as_str()))
         .collect();
     let mut listings = Vec::new();
     for (family, table) in tables {
@@ -199,9 +207,11 @@ async fn observe_foreign_tables(
         let Some(mut listing) = listing else { continue };
         // If a table has exactly one flag, nft 1.0.6 prints a corrupt value for it in JSON. So read
         // the flag from the second line of `nft`'s text output instead.
-        if let Some(Value::String(flag)) = listing.pointer_mut("/nftables/1/table/flags") {
+        if matches!(listing.table.flags, Some(Names::One(_) | Names::Other(_))) {
             let text = Command::new("nft").args(&words).output().await.map_err(NftError::Run)?;
-            *flag = String::from_utf8_lossy(&text.stdout).lines().nth(1).unwrap_or_default().into();
+            let text = String::from_utf8_lossy(&text.stdout);
+            let second_line = text.lines().nth(1).unwrap_or_default();
+            listing.table.flags = Some(Names::One(second_line.to_owned()));
         }
         listings.push(listing);
     }
@@ -215,34 +225,31 @@ fn table_handles_family(table_family: &str, family: Family) -> bool {
 }
 
 /// Returns the hook of a filter chain if it is `forward` or `input`, and `None` for other chains.
-fn forward_or_input_hook(chain: &Value) -> Option<&str> {
-    let hook = chain["hook"].as_str().filter(|hook| matches!(*hook, "forward" | "input"))?;
-    (chain["type"] == "filter").then_some(hook)
+fn forward_or_input_hook(chain: &ListedChain) -> Option<&str> {
+    let hook = chain.hook.as_str();
+    (chain.kind == "filter" && matches!(hook, "forward" | "input")).then_some(hook)
 }
 
-/// Returns the commands that add Skiff's accept rules to the chains of `table` that drop packets by
+/// Returns the commands that add Skiff's accept rules to the chains of a table that drop packets by
 /// default. The result is empty if the table already has exactly the rules that it needs.
-fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
-    // `transit` asks for rules that accept pod traffic on its way through this node. If the table
-    // already has such rules, keep them. A restarted agent passes `false` until it has seen the
-    // other nodes, and must not interrupt that traffic.
-    let is_transit = |rule: &Value| rule["expr"][0]["match"]["left"]["payload"]["field"] == "saddr";
-    let transit = transit || skiff_rules_with_handles(table).any(|(_, rule)| is_transit(rule));
-    let desired = desired_accept_rules(table, cluster, transit);
+fn plan_accept_rules(listing: &Listing, cluster: Cidrs, transit: Transit) -> Vec<Value> {
+    // If the table already has rules for pod traffic on its way through this node, keep them. A
+    // restarted agent has not seen the other nodes yet, and must not interrupt that traffic.
+    let has_transit_rules = skiff_rules_with_handles(listing).any(|(_, rule)| is_for_transit(rule));
+    let transit = if has_transit_rules { Transit::Needed } else { transit };
+    let desired = desired_accept_rules(listing, cluster, transit);
     let mut observed: BTreeMap<&str, usize> = BTreeMap::new();
-    for (_, rule) in skiff_rules_with_handles(table) {
-        *observed.entry(rule["chain"].as_str().unwrap_or_default()).or_default() += 1;
+    for (_, rule) in skiff_rules_with_handles(listing) {
+        *observed.entry(rule.chain.as_str()).or_default() += 1;
     }
     let desired_counts = desired.iter().map(|(chain, rules)| (*chain, rules.len())).collect();
-    let switches = find_kill_switches(table);
+    let switches = find_kill_switches(listing);
     // A VPN's kill switch is a rule that blocks traffic outside the VPN. Check whether one of
     // Skiff's rules comes before a kill switch, and accepts packets that leave the cluster. These
     // packets would escape the kill switch.
-    let is_bypassed = switches.iter().any(|(switch_chain, position)| {
-        let earlier_rules = rules_of(table).take(*position).filter(|rule| is_skiff_rule(rule));
-        earlier_rules.filter_map(chain_and_statements).any(|(chain, statements)| {
-            chain == *switch_chain && accepts_outgoing_traffic(statements)
-        })
+    let is_bypassed = switches.iter().any(|(chain, position)| {
+        earlier_rules_of_chain(listing, chain, *position)
+            .any(|rule| is_skiff_rule(rule) && accepts_outgoing_traffic(&rule.statements))
     });
     if observed == desired_counts && !is_bypassed {
         return Vec::new();
@@ -250,90 +257,105 @@ fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value>
     // Some accept rules must come after a VPN's rule that blocks traffic outside its tunnel. JSON
     // commands can specify that place only as an index in the chain. So run these commands first,
     // before other commands shift the indexes.
+    let table = listing.table.commands();
     let mut first_commands = Vec::new();
-    let mut commands = plan_remove_skiff_rules(table);
-    if desired.contains_key(MARKED_PACKETS_CHAIN) {
-        commands.retain(|command| command["delete"]["chain"].is_null());
-        first_commands
-            .push(parse_table_family_and_name(table).add_chain(MARKED_PACKETS_CHAIN, None));
-    }
+    let mut commands = if desired.contains_key(MARKED_PACKETS_CHAIN) {
+        first_commands.push(table.add_chain(MARKED_PACKETS_CHAIN, None));
+        plan_removal_of_rules(listing)
+    } else {
+        plan_removal_of_rules_and_chain(listing)
+    };
     for (chain, rules) in desired {
         for statements in rules.into_iter().rev() {
-            if let Some(position) =
-                switches.get(chain).filter(|_| accepts_outgoing_traffic(&statements))
+            if let Some(position) = switches.get(chain)
+                && accepts_outgoing_traffic(&decode_statements(&statements))
             {
-                let index =
-                    rules_of(table).take(*position).filter(|rule| rule["chain"] == chain).count();
+                let index = earlier_rules_of_chain(listing, chain, *position).count();
                 let rule = json!({"chain": chain, "index": index, "expr": statements, "comment": RULE_COMMENT});
-                first_commands
-                    .push(parse_table_family_and_name(table).command("add", "rule", rule));
+                first_commands.push(table.command("add", "rule", rule));
             } else {
                 let rule = json!({"chain": chain, "expr": statements, "comment": RULE_COMMENT});
-                commands.push(parse_table_family_and_name(table).command("insert", "rule", rule));
+                commands.push(table.command("insert", "rule", rule));
             }
         }
     }
     [first_commands, commands].concat()
 }
 
+/// Returns whether one of Skiff's rules accepts pod traffic by its source address.
+fn is_for_transit(rule: &ListedRule) -> bool {
+    let condition = rule.statements.first().and_then(Statement::as_match);
+    condition.is_some_and(|condition| condition.left.header_field() == Some("saddr"))
+}
+
+/// Iterates over the rules of `chain` that come before `position`. The position is counted among
+/// all rules of the table.
+fn earlier_rules_of_chain<'a>(
+    listing: &'a Listing,
+    chain: &str,
+    position: usize,
+) -> impl Iterator<Item = &'a ListedRule> {
+    listing.rules.iter().take(position).filter(move |rule| rule.chain == chain)
+}
+
 /// Finds the kill switches of VPNs. A kill switch is a rule that blocks traffic outside the VPN.
 /// Returns the position of the last kill switch in each chain that handles forwarded packets. The
 /// position is counted among all rules of the table.
-fn find_kill_switches(table: &Value) -> BTreeMap<&str, usize> {
-    let forwarding_chains = objects(table).map(|object| &object["chain"]).filter(|chain| {
-        forward_or_input_hook(chain) == Some("forward") || chain["name"] == DOCKER_USER
+fn find_kill_switches(listing: &Listing) -> BTreeMap<&str, usize> {
+    let forwarding_chains = listing.chains.iter().filter(|chain| {
+        forward_or_input_hook(chain) == Some("forward") || chain.name == DOCKER_USER
     });
     // The chain `DOCKER-USER` may contain a VPN's rule that blocks traffic outside the VPN (a kill
     // switch). Packets can return from that chain before they reach the rule. So treat the jump to
     // the chain as a kill switch too.
-    let docker_chain_has_switch = rules_of(table)
-        .any(|rule| rule["chain"] == DOCKER_USER && vpn::blocks_non_vpn_traffic(rule));
-    let jumps_to_docker = |rule| {
-        chain_and_statements(rule)
-            .is_some_and(|(_, statements)| statements.contains(&jump(DOCKER_USER)))
-    };
-    let is_switch = |rule| {
-        vpn::blocks_non_vpn_traffic(rule) || docker_chain_has_switch && jumps_to_docker(rule)
-    };
-    let last_switch_in = |name: &Value| {
-        let rules = rules_of(table).enumerate();
-        rules.filter(|(_, rule)| rule["chain"] == *name && is_switch(rule)).last()
+    let docker_chain_has_switch = listing
+        .rules
+        .iter()
+        .any(|rule| rule.chain == DOCKER_USER && vpn::blocks_non_vpn_traffic(rule));
+    let is_switch = |rule: &ListedRule| {
+        vpn::blocks_non_vpn_traffic(rule) || docker_chain_has_switch && jumps_to(rule, DOCKER_USER)
     };
     forwarding_chains
         .filter_map(|chain| {
-            let name = chain["name"].as_str()?;
-            let (position, _) = last_switch_in(&chain["name"])?;
-            Some((name, position))
+            let mut rules = listing.rules.iter();
+            let position = rules.rposition(|rule| rule.chain == chain.name && is_switch(rule))?;
+            Some((chain.name.as_str(), position))
         })
         .collect()
 }
 
 /// Returns whether one of Skiff's forwarding rules can accept packets that leave the cluster. This
 /// is the case if the rule tests neither the output interface nor the destination address.
-fn accepts_outgoing_traffic(statements: &[Value]) -> bool {
-    let mut sides = statements.iter().map(|statement| &statement["match"]["left"]);
-    !sides.any(|side| side["meta"]["key"] == "oifname" || side["payload"]["field"] == "daddr")
+fn accepts_outgoing_traffic(statements: &[Statement]) -> bool {
+    let conditions = statements.iter().filter_map(Statement::as_match);
+    let mut fields = conditions.map(|condition| &condition.left);
+    !fields
+        .any(|field| field.meta_key() == Some("oifname") || field.header_field() == Some("daddr"))
 }
 
-/// Returns the accept rules that Skiff needs in each chain of `table`, by the name of the chain.
+/// Converts the statements of a planned rule to the form that the listed rules have.
+fn decode_statements(statements: &[Value]) -> Vec<Statement> {
+    statements.iter().map(Statement::from_json).collect()
+}
+
+/// Returns the accept rules that Skiff needs in each chain of a table, by the name of the chain.
 /// Each rule is a list of statements.
 fn desired_accept_rules(
-    table: &Value,
+    listing: &Listing,
     cluster: Cidrs,
-    transit: bool,
+    transit: Transit,
 ) -> BTreeMap<&str, Vec<Vec<Value>>> {
-    if vpn::is_vpn_client_table(table) {
+    if vpn::is_vpn_client_table(listing) {
         return BTreeMap::new();
     }
-    let chains = || objects(table).filter_map(|object| object.get("chain"));
     let is_pod_interface = |side: &str| matches(meta(side), "==", "skiff*");
-    let table_family = parse_table_family_and_name(table).family;
+    let table_family = listing.table.family.as_str();
     let networks =
         || cluster.iter().filter(|net| table_handles_family(table_family, Family::of(*net)));
     let within = |side, net| matches(ip(Family::of(net), side), "==", prefix(net));
     let forward_rules = || {
         let transit_matches = networks()
-            .filter(|_| transit)
+            .filter(|_| transit == Transit::Needed)
             .flat_map(|net| [within("saddr", net), within("daddr", net)]);
         [is_pod_interface("iifname"), is_pod_interface("oifname")]
             .into_iter()
@@ -353,17 +375,19 @@ fn desired_accept_rules(
     // Skiff normally puts its accept rules into Docker's chain `DOCKER-USER`. But the chain
     // `FORWARD` may have a VPN's rule that blocks traffic outside the VPN. In that case, do not use
     // Docker's chain, because accepted packets would skip the VPN's rule.
-    let switches = find_kill_switches(table);
-    let has_docker = chains().any(|chain| chain["name"] == DOCKER_USER);
+    let switches = find_kill_switches(listing);
+    let has_docker = has_chain(listing, DOCKER_USER);
     let use_docker_chain = has_docker && !switches.contains_key("FORWARD");
     let mut desired: BTreeMap<_, Vec<Vec<Value>>> = BTreeMap::new();
     if use_docker_chain {
         desired.insert(DOCKER_USER, forward_rules());
     }
-    for chain in chains()
-        .filter(|chain| drops_by_default(table, chain) || has_docker && chain["name"] == "FORWARD")
-    {
-        let Some(name) = chain["name"].as_str() else { continue };
+    for chain in &listing.chains {
+        let name = chain.name.as_str();
+        let needs_rules = drops_by_default(listing, chain) || has_docker && name == "FORWARD";
+        if !needs_rules {
+            continue;
+        }
         match forward_or_input_hook(chain) {
             Some("forward") if !use_docker_chain => desired.insert(name, forward_rules()),
             Some("input") => desired.insert(name, input_rules()),
@@ -381,54 +405,66 @@ fn desired_accept_rules(
 }
 
 /// Whether a base chain drops packets that no rule accepts.
-fn drops_by_default(table: &Value, chain: &Value) -> bool {
-    let last = rules_of(table).filter(|rule| rule["chain"] == chain["name"]).last();
-    chain["policy"] == "drop" || last.is_some_and(drops_all_packets)
+fn drops_by_default(listing: &Listing, chain: &ListedChain) -> bool {
+    let last = listing.rules.iter().rfind(|rule| rule.chain == chain.name);
+    chain.policy == "drop" || last.is_some_and(drops_all_packets)
 }
 
 /// Whether a rule drops or rejects all packets.
-fn drops_all_packets(rule: &Value) -> bool {
+fn drops_all_packets(rule: &ListedRule) -> bool {
     let is_match_or_verdict =
-        |statement: &&Value| statement.get("counter").is_none() && statement.get("log").is_none();
-    let mut statements = rule["expr"].as_array().into_iter().flatten().filter(is_match_or_verdict);
+        |statement: &&Statement| !matches!(statement, Statement::Counter(_) | Statement::Log(_));
+    let mut statements = rule.statements.iter().filter(is_match_or_verdict);
     statements.next().is_some_and(is_drop_or_reject) && statements.next().is_none()
 }
 
-fn is_drop_or_reject(statement: &Value) -> bool {
-    // `iptables -j REJECT` appears in the listing as an xtables extension (`xt`). Old versions of
-    // `nft` do not show which extension it is, so an unnamed extension counts as a reject too.
-    let rejects = statement.get("xt").is_some_and(|xt| xt.is_null() || xt["name"] == "REJECT");
-    rejects || statement.get("drop").is_some() || statement.get("reject").is_some()
+fn is_drop_or_reject(statement: &Statement) -> bool {
+    match statement {
+        Statement::Verdict(Verdict::Drop) | Statement::Reject(_) => true,
+        // `iptables -j REJECT` appears in the listing as an xtables extension (`xt`). Old versions
+        // of `nft` do not show which extension it is, so an unnamed extension counts as a reject
+        // too.
+        Statement::Xt(extension) => extension.as_ref().is_none_or(|xt| xt.name == "REJECT"),
+        _ => false,
+    }
 }
 
-fn rules_of(table: &Value) -> impl Iterator<Item = &Value> {
-    objects(table).filter_map(|object| object.get("rule"))
+fn has_chain(listing: &Listing, name: &str) -> bool {
+    listing.chains.iter().any(|chain| chain.name == name)
+}
+
+fn jumps_to(rule: &ListedRule, chain: &str) -> bool {
+    rule.statements.iter().any(|statement| statement.jump_target() == Some(chain))
 }
 
 /// Returns the name of the chain that contains `rule`, and the rule's statements.
-fn chain_and_statements(rule: &Value) -> Option<(&str, &[Value])> {
-    Some((rule["chain"].as_str()?, rule["expr"].as_array()?.as_slice()))
+fn chain_and_statements(rule: &ListedRule) -> (&str, &[Statement]) {
+    (rule.chain.as_str(), rule.statements.as_slice())
 }
 
-fn plan_remove_skiff_rules(table: &Value) -> Vec<Value> {
-    let delete = |(handle, rule): (u64, &Value)| {
-        parse_table_family_and_name(table).command(
-            "delete",
-            "rule",
-            json!({"chain": rule["chain"], "handle": handle}),
-        )
+/// Returns the commands that delete Skiff's rules and Skiff's chain from a table.
+fn plan_removal_of_rules_and_chain(listing: &Listing) -> Vec<Value> {
+    let mut commands = plan_removal_of_rules(listing);
+    if has_chain(listing, MARKED_PACKETS_CHAIN) {
+        commands.push(listing.table.commands().named("delete", "chain", MARKED_PACKETS_CHAIN));
+    }
+    commands
+}
+
+/// Returns the commands that delete Skiff's rules from a table, but keep Skiff's chain.
+fn plan_removal_of_rules(listing: &Listing) -> Vec<Value> {
+    let table = listing.table.commands();
+    let delete = |(handle, rule): (u64, &ListedRule)| {
+        table.command("delete", "rule", json!({"chain": rule.chain, "handle": handle}))
     };
-    let chain = objects(table).find(|object| object["chain"]["name"] == MARKED_PACKETS_CHAIN);
-    let chain = chain
-        .map(|_| parse_table_family_and_name(table).named("delete", "chain", MARKED_PACKETS_CHAIN));
-    skiff_rules_with_handles(table).map(delete).chain(chain).collect()
+    skiff_rules_with_handles(listing).map(delete).collect()
 }
 
-/// Iterates over the rules that Skiff added to `table`. Each rule comes with its handle, which is
+/// Iterates over the rules that Skiff added to a table. Each rule comes with its handle, which is
 /// the number that identifies it in a delete command.
-fn skiff_rules_with_handles(table: &Value) -> impl Iterator<Item = (u64, &Value)> {
-    let ours = rules_of(table).filter(|rule| is_skiff_rule(rule));
-    ours.filter_map(|rule| Some((rule["handle"].as_u64()?, rule)))
+fn skiff_rules_with_handles(listing: &Listing) -> impl Iterator<Item = (u64, &ListedRule)> {
+    let ours = listing.rules.iter().filter(|rule| is_skiff_rule(rule));
+    ours.filter_map(|rule| Some((rule.handle?, rule)))
 }
 
 /// Returns whether Skiff added this firewall rule.
@@ -436,32 +472,20 @@ fn skiff_rules_with_handles(table: &Value) -> impl Iterator<Item = (u64, &Value)
 /// Skiff marks its rules with the comment `skiff`. But after `iptables-restore` has reloaded the
 /// rules, `nft` can no longer read their comments. So a rule also counts as Skiff's if it is in the
 /// chain `skiff-marked`, or jumps to that chain.
-fn is_skiff_rule(rule: &Value) -> bool {
-    let jumps = rule["expr"]
-        .as_array()
-        .is_some_and(|statements| statements.contains(&jump(MARKED_PACKETS_CHAIN)));
-    rule["comment"] == RULE_COMMENT || rule["chain"] == MARKED_PACKETS_CHAIN || jumps
-}
-
-fn parse_table_family_and_name(listing: &Value) -> Table<'_> {
-    let table = objects(listing).find_map(|object| object.get("table")).unwrap_or(&Value::Null);
-    let [family, name] = ["family", "name"].map(|key| table[key].as_str().unwrap_or_default());
-    Table { family, name }
-}
-
-fn table_has_flag(listing: &Value, flag: &str) -> bool {
-    let flags = objects(listing).find_map(|object| object.get("table")?.get("flags"));
-    flags.is_some_and(|flags| flags.to_string().contains(flag))
+fn is_skiff_rule(rule: &ListedRule) -> bool {
+    rule.comment.as_deref() == Some(RULE_COMMENT)
+        || rule.chain == MARKED_PACKETS_CHAIN
+        || jumps_to(rule, MARKED_PACKETS_CHAIN)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn filter_table_listing(content: Value) -> Value {
+    fn filter_table_listing(content: Value) -> Listing {
         let mut objects = vec![json!({"table": {"family": "ip", "name": "filter"}})];
         objects.extend(content.as_array().unwrap().iter().cloned());
-        json!({"nftables": objects})
+        serde_json::from_value(json!({"nftables": objects})).unwrap()
     }
 
     fn cluster_cidrs() -> Cidrs {
@@ -542,7 +566,11 @@ mod tests {
             ),
         ];
         for (name, objects, chains) in cases {
-            let planned = plan_accept_rules(&filter_table_listing(objects), cluster_cidrs(), false);
+            let planned = plan_accept_rules(
+                &filter_table_listing(objects),
+                cluster_cidrs(),
+                Transit::NotNeeded,
+            );
             let planned: Vec<_> = planned
                 .iter()
                 .filter_map(|command| command["insert"]["rule"]["chain"].as_str())
@@ -559,10 +587,10 @@ mod tests {
             {"rule": {"chain": "FORWARD", "handle": 8, "comment": "skiff"}},
             {"rule": {"chain": "FORWARD", "handle": 9}},
         ]));
-        let planned = plan_accept_rules(&filter, cluster_cidrs(), false);
+        let planned = plan_accept_rules(&filter, cluster_cidrs(), Transit::NotNeeded);
         assert_eq!(planned[1]["delete"]["rule"]["handle"], 7);
         assert_eq!(planned[2]["delete"]["rule"]["handle"], 8);
         assert_eq!(planned.len(), 8);
-        assert_eq!(plan_remove_skiff_rules(&filter).len(), 2);
+        assert_eq!(plan_removal_of_rules_and_chain(&filter).len(), 2);
     }
 }

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use serde_json::Value;
+use skiff_network_host::nft::statement::Expr;
 use skiff_util::ip::Family;
 
 /// The numeric values of the names that rules use for protocols, ICMPv6 types, TCP flags and
@@ -69,14 +69,13 @@ pub(super) enum FieldValue<'a> {
 impl Packet {
     /// Creates a packet that this machine sends to a web server on the internet, without using a
     /// VPN tunnel.
-    pub fn to_the_web(is_ipv6: bool) -> Self {
+    pub fn to_the_web(family: Family) -> Self {
         // Choose the IP address for a simulated packet to the internet, which is never really sent.
         // Firewalls often block the ranges that are reserved for documentation, so use an address
         // just outside them.
-        let ip: IpAddr = if is_ipv6 {
-            [0x2001, 0xdb9, 0, 0, 0, 0, 0, 1].into()
-        } else {
-            [203, 0, 114, 1].into()
+        let ip: IpAddr = match family {
+            Family::V4 => [203, 0, 114, 1].into(),
+            Family::V6 => [0x2001, 0xdb9, 0, 0, 0, 0, 0, 1].into(),
         };
         let source = (ip, 45678).into();
         let destination = (ip, 443).into();
@@ -102,20 +101,25 @@ impl Packet {
 
     /// Evaluates the nftables match `LEFT OP RIGHT` for this packet. Returns `None` if the result
     /// is unknown.
-    pub(super) fn evaluate_match(&self, left: &Value, op: &str, right: &Value) -> Option<bool> {
+    pub(super) fn evaluate_match(&self, left: &Expr, op: &str, right: &Expr) -> Option<bool> {
         // The nftables matches `fib … exists` and `fib … missing` ask whether the routing table has
         // a route for the packet. Skiff simulates only packets that have a route, so evaluate these
         // matches as if the route exists.
-        let expects_route = right.as_bool().or((right == "0").then_some(false));
-        if left.get("fib").is_some()
+        let expects_route = match right {
+            Expr::Bool(exists) => Some(*exists),
+            Expr::Text(text) if text == "0" => Some(false),
+            _ => None,
+        };
+        if matches!(left, Expr::Fib { .. })
             && let Some(expects_route) = expects_route
         {
             let is_negated = op == "!=";
             return Some(expects_route != is_negated);
         }
+        let is_bit_mask = matches!(right, Expr::Number(_) | Expr::Text(_) | Expr::List(_));
         Some(match (self.evaluate_expression(left)?, op) {
             (FieldValue::Absent, _) => false,
-            (FieldValue::Number(bits), "in") if !right.is_object() => {
+            (FieldValue::Number(bits), "in") if is_bit_mask => {
                 bits & parse_number_or_flags(right)? != 0
             }
             (FieldValue::Number(bits), "!") => bits & parse_number_or_flags(right)? == 0,
@@ -130,50 +134,60 @@ impl Packet {
     }
 
     /// Returns the value of an nftables expression for this packet, or `None` if it is unknown.
-    pub(super) fn evaluate_expression(&self, expression: &Value) -> Option<FieldValue<'_>> {
-        let (kind, body) = expression.as_object()?.iter().next()?;
+    pub(super) fn evaluate_expression(&self, expression: &Expr) -> Option<FieldValue<'_>> {
+        match expression {
+            Expr::Meta { key } => self.meta_field(key),
+            Expr::Ct { key } => self.conntrack_field(key),
+            Expr::Payload { protocol, field } => self.header_field(protocol, field),
+            Expr::Fib { flags, result } if result == "type" => {
+                let of_source = flags.as_ref().is_some_and(|flags| flags.mentions("saddr"));
+                let side = if of_source { &self.input } else { &self.output };
+                let is_local = side.as_deref().is_none_or(|name| name == "lo");
+                Some(FieldValue::Name(if is_local { "local" } else { "unicast" }))
+            }
+            Expr::Concat(parts) => {
+                let parts = parts.iter().map(|part| self.evaluate_expression(part));
+                Some(FieldValue::Tuple(parts.collect::<Option<_>>()?))
+            }
+            Expr::And(operands) => {
+                let [field, mask, ..] = operands.as_slice() else { return None };
+                match self.evaluate_expression(field)? {
+                    FieldValue::Number(bits) => {
+                        Some(FieldValue::Number(bits & parse_number_or_flags(mask)?))
+                    }
+                    FieldValue::Absent => Some(FieldValue::Absent),
+                    _ => None,
+                }
+            }
+            _ => None,
+        }
+    }
+
+    fn meta_field(&self, key: &str) -> Option<FieldValue<'_>> {
+        Some(match key {
+            "iifname" | "iif" => FieldValue::Name(self.input.as_deref().unwrap_or_default()),
+            "oifname" | "oif" => FieldValue::Name(self.output.as_deref().unwrap_or_default()),
+            "l4proto" => FieldValue::Number(protocol_or_flag_number(self.protocol)),
+            "nfproto" => FieldValue::Name(self.family().pick("ipv4", "ipv6")),
+            "protocol" => FieldValue::Name(self.family().nft()),
+            "pkttype" => FieldValue::Name("host"),
+            _ => return None,
+        })
+    }
+
+    fn conntrack_field(&self, key: &str) -> Option<FieldValue<'_>> {
         let state = protocol_or_flag_number(match self.protocol {
             "icmpv6" => "untracked",
             _ if self.is_reply => "established",
             _ => "new",
         });
         let status = if self.is_translated { protocol_or_flag_number("dnat") } else { 0 };
-        Some(match (kind.as_str(), body["key"].as_str().unwrap_or_default()) {
-            ("meta", "iifname" | "iif") => {
-                FieldValue::Name(self.input.as_deref().unwrap_or_default())
-            }
-            ("meta", "oifname" | "oif") => {
-                FieldValue::Name(self.output.as_deref().unwrap_or_default())
-            }
-            ("meta", "l4proto") => FieldValue::Number(protocol_or_flag_number(self.protocol)),
-            ("meta", "nfproto") => FieldValue::Name(self.family().pick("ipv4", "ipv6")),
-            ("meta", "protocol") => FieldValue::Name(self.family().nft()),
-            ("meta", "pkttype") => FieldValue::Name("host"),
-            ("ct", "state") => FieldValue::Number(state),
-            ("ct", "status") => FieldValue::Number(status),
-            ("ct", "ctstate") => FieldValue::Number(state | status),
-            ("payload", _) => {
-                self.header_field(body["protocol"].as_str()?, body["field"].as_str()?)?
-            }
-            ("fib", _) if body["result"] == "type" => {
-                let of_source = body["flags"].to_string().contains("saddr");
-                let side = if of_source { &self.input } else { &self.output };
-                let is_local = side.as_deref().is_none_or(|name| name == "lo");
-                FieldValue::Name(if is_local { "local" } else { "unicast" })
-            }
-            ("concat", _) => {
-                let parts = body.as_array()?.iter().map(|part| self.evaluate_expression(part));
-                FieldValue::Tuple(parts.collect::<Option<_>>()?)
-            }
-            ("&", _) => match self.evaluate_expression(&body[0])? {
-                FieldValue::Number(bits) => {
-                    FieldValue::Number(bits & parse_number_or_flags(&body[1])?)
-                }
-                FieldValue::Absent => FieldValue::Absent,
-                _ => return None,
-            },
+        Some(FieldValue::Number(match key {
+            "state" => state,
+            "status" => status,
+            "ctstate" => state | status,
             _ => return None,
-        })
+        }))
     }
 
     fn header_field(&self, protocol: &str, field: &str) -> Option<FieldValue<'_>> {
@@ -203,39 +217,40 @@ impl Packet {
 impl FieldValue<'_> {
     /// Returns whether this field equals `value`, or is contained in `value` if that is a set, a
     /// range or a prefix. Returns `None` if the result is unknown.
-    pub(super) fn matches_value(&self, value: &Value) -> Option<bool> {
-        if let Some(set) = value["set"].as_array() {
-            return any_true_or_unknown(set.iter().map(|element| self.matches_value(element)));
-        }
-        if let Some(element) = value.get("elem") {
-            return self.matches_value(&element["val"]);
-        }
-        let (first, last) = value.get("range").map_or((value, value), |ends| (&ends[0], &ends[1]));
-        let address = |value: &Value| value.as_str()?.parse::<IpAddr>().ok();
-        Some(match (self, value.get("prefix")) {
-            _ if value == "*" => true,
+    pub(super) fn matches_value(&self, value: &Expr) -> Option<bool> {
+        let (first, last) = match value {
+            Expr::Range(ends) => (&ends[0], &ends[1]),
+            _ => (value, value),
+        };
+        let address = |value: &Expr| value.as_text()?.parse::<IpAddr>().ok();
+        Some(match (self, value) {
+            (_, Expr::Set(elements)) => {
+                any_true_or_unknown(elements.iter().map(|element| self.matches_value(element)))?
+            }
+            (_, Expr::Elem { val, .. }) => self.matches_value(val)?,
+            (_, Expr::Text(text)) if text == "*" => true,
             (Self::Absent, _) => false,
             (Self::Number(actual), _) => {
                 (parse_number_or_flags(first)?..=parse_number_or_flags(last)?).contains(actual)
             }
-            (Self::Address(actual), None) => (address(first)?..=address(last)?).contains(actual),
-            (Self::Address(actual), Some(prefix)) => {
-                let length = prefix["len"].as_u64()?.try_into().ok()?;
-                IpNet::new(address(&prefix["addr"])?, length).ok()?.contains(actual)
+            (Self::Address(actual), Expr::Prefix { addr, len }) => {
+                IpNet::new(addr.parse().ok()?, *len).ok()?.contains(actual)
             }
-            (Self::Name(actual), _) => {
-                let name = value.as_str()?;
-                name.strip_suffix('*').map_or(*actual == name, |start| actual.starts_with(start))
-            }
-            (Self::Tuple(fields), _) => {
+            (Self::Address(actual), _) => (address(first)?..=address(last)?).contains(actual),
+            (Self::Name(actual), Expr::Text(name)) => match name.strip_suffix('*') {
+                Some(start) => actual.starts_with(start),
+                None => *actual == name.as_str(),
+            },
+            (Self::Tuple(fields), Expr::Concat(values)) => {
                 // The rule compares several packet fields at once, as in `ip daddr . tcp dport`.
                 // The comparison is true unless one of the fields differs from the rule's value for
                 // that field.
-                let pairs = fields.iter().zip(value["concat"].as_array()?);
+                let pairs = fields.iter().zip(values);
                 let differences =
                     pairs.map(|(field, value)| field.matches_value(value).map(|same| !same));
                 !any_true_or_unknown(differences)?
             }
+            (Self::Name(_) | Self::Tuple(_), _) => return None,
         })
     }
 }
@@ -259,12 +274,13 @@ fn protocol_or_flag_number(name: &str) -> u64 {
     NAMED_NUMBERS.iter().find(|(known, _)| *known == name).map_or(0, |(_, number)| *number)
 }
 
-fn parse_number_or_flags(value: &Value) -> Option<u64> {
-    match value.get("|").unwrap_or(value) {
-        Value::String(name) => Some(name.parse().unwrap_or_else(|_| protocol_or_flag_number(name))),
-        Value::Array(flags) => {
+fn parse_number_or_flags(value: &Expr) -> Option<u64> {
+    match value {
+        Expr::Number(number) => Some(*number),
+        Expr::Text(name) => Some(name.parse().unwrap_or_else(|_| protocol_or_flag_number(name))),
+        Expr::List(flags) | Expr::Or(flags) => {
             flags.iter().try_fold(0, |all, flag| Some(all | parse_number_or_flags(flag)?))
         }
-        other => other.as_u64(),
+        _ => None,
     }
 }

@@ -10,13 +10,14 @@
 //! A strict host firewall blocks web traffic too, but it differs from a kill switch in two ways. It
 //! opens some ports, and it makes no exception for a VPN's interface.
 
-use serde_json::Value;
-use skiff_network_host::nft::objects;
+use skiff_network_host::nft::statement::{Expr, Match, Statement};
+use skiff_network_host::nft::{ListedChain, ListedRule, Listing};
+use skiff_util::ip::Family;
 
 use super::walk::TableSimulator;
 use super::{
     DOCKER_USER, Packet, chain_and_statements, forward_or_input_hook, is_drop_or_reject,
-    is_skiff_rule, parse_table_family_and_name, rules_of, saved,
+    is_skiff_rule, saved,
 };
 
 /// Words that appear in the names of VPN clients' tables and chains, separated by spaces.
@@ -28,32 +29,27 @@ const TUNNEL_PREFIXES: [&str; 4] = ["tun", "wg", "proton", "nordlynx"];
 const UPLINK_PREFIXES: [&str; 8] = ["en", "eth", "wl", "ww", "ppp", "bond", "br0", "vmbr"];
 
 /// Returns whether a VPN client created this table, or has taken control of it.
-pub(super) fn is_vpn_client_table(table: &Value) -> bool {
-    let name = parse_table_family_and_name(table).name;
-    let chains = || objects(table).filter_map(|object| object.get("chain"));
-    let has_chain = |start| chains().any(|chain| str_or_empty(&chain["name"]).starts_with(start));
+pub(super) fn is_vpn_client_table(listing: &Listing) -> bool {
+    let name = listing.table.name.as_str();
+    let chains = || listing.chains.iter();
+    let has_chain = |start: &str| chains().any(|chain| chain.name.starts_with(start));
     if name == "firewalld" || has_chain("ufw") {
         return false;
     }
-    let foreign_rules = || rules_of(table).filter(|rule| !is_skiff_rule(rule));
-    let is_for_tunnel = |rule| {
-        interfaces_in_rule(rule, "oif")
-            .any(|interface| starts_with_any(interface, &TUNNEL_PREFIXES) || is_vpn_name(interface))
-    };
-    let blocking = chains_blocking_web_traffic(table);
-    let blocking_rules =
-        || foreign_rules().filter(|rule| blocking.iter().any(|chain| rule["chain"] == **chain));
+    let foreign_rules = || listing.rules.iter().filter(|rule| !is_skiff_rule(rule));
+    let blocking = chains_blocking_web_traffic(listing);
+    let blocking_rules = || foreign_rules().filter(|rule| blocking.contains(&rule.chain));
     let is_client = if name == "filter" {
         // A VPN client may block non-VPN traffic only in the chain `OUTPUT`. The packets of
         // Docker's containers never pass that chain. So if Docker is present, the chain `FORWARD`
         // must also have a rule for the VPN's interface. Only then does the table count as a VPN
         // client's table.
         let forwards_to_tunnel =
-            foreign_rules().any(|rule| rule["chain"] == "FORWARD" && is_for_tunnel(rule));
+            foreign_rules().any(|rule| rule.chain == "FORWARD" && is_for_tunnel(rule));
         blocking_rules().any(is_for_tunnel) && (forwards_to_tunnel || !has_chain(DOCKER_USER))
     } else if blocking.is_empty() {
         let filters_only_forwarded_output = !chains()
-            .any(|chain| matches!(str_or_empty(&chain["hook"]), "input" | "output"))
+            .any(|chain| matches!(chain.hook.as_str(), "input" | "output"))
             && foreign_rules().all(|rule| interfaces_in_rule(rule, "iif").next().is_none());
         // A table with a name such as `vpn`, or with rules for a VPN's interface, may belong to a
         // VPN client or to a VPN server. Only a server opens ports. So treat the table as a
@@ -63,31 +59,28 @@ pub(super) fn is_vpn_client_table(table: &Value) -> bool {
     } else if is_vpn_name(name) {
         return true;
     } else {
-        let matches_on_mark =
-            |rule| conditions_of(rule).any(|condition| condition["left"]["meta"]["key"] == "mark");
         let has_exception =
             blocking_rules().any(|rule| is_for_tunnel(rule) || matches_on_mark(rule));
         chains().any(|chain| forward_or_input_hook(chain).is_some())
             && (has_exception || !foreign_rules().any(opens_tcp_port))
     };
-    is_client && !saved::is_defined_by_administrator(parse_table_family_and_name(table))
+    is_client && !saved::is_defined_by_administrator(listing.table.commands())
 }
 
 /// Returns whether a forwarding rule is a VPN kill switch. Such a rule jumps to a VPN client's
 /// chain, or blocks outgoing packets whichever interface they come from. Examples are
 /// `oifname != "wg0" drop` and `iptables -A FORWARD -o eth0 -j DROP`.
-pub(super) fn blocks_non_vpn_traffic(rule: &Value) -> bool {
-    let Some((chain, [.., last_statement])) = chain_and_statements(rule) else { return false };
+pub(super) fn blocks_non_vpn_traffic(rule: &ListedRule) -> bool {
+    let Some(last_statement) = rule.statements.last() else { return false };
     let output_conditions =
         || conditions_of(rule).filter(|condition| is_condition_on_interface(condition, "oif"));
-    let selects_an_output = output_conditions().any(|condition| condition["op"] == "==");
-    let exempts_an_output = output_conditions().any(|condition| condition["op"] == "!=");
+    let selects_an_output = output_conditions().any(|condition| condition.op == "==");
+    let exempts_an_output = output_conditions().any(|condition| condition.op == "!=");
 
     // Check whether the rule jumps to a chain whose name suggests a VPN client. VPN servers use
     // similar chain names, but their jump rules select one output interface. So exclude such rules.
-    let jumps_to_client =
-        is_vpn_name(str_or_empty(&last_statement["jump"]["target"])) && !selects_an_output;
-    let covers_uplink = ["FORWARD", DOCKER_USER].contains(&chain)
+    let jumps_to_client = jumps_to_vpn_chain(rule) && !selects_an_output;
+    let covers_uplink = ["FORWARD", DOCKER_USER].contains(&rule.chain.as_str())
         && matches_all_packets_to_physical_interface(rule);
     let blocks_output = is_drop_or_reject(last_statement) && (covers_uplink || exempts_an_output);
     let applies_to_all_inputs = interfaces_in_rule(rule, "iif").next().is_none();
@@ -99,77 +92,67 @@ pub(super) fn blocks_non_vpn_traffic(rule: &Value) -> bool {
 /// Such a chain has a rule that refers to a VPN's interface, jumps to a VPN client's chain, or
 /// blocks a real network interface such as `eth0`. The chain may also block the node's probes of
 /// pods and its replies to pods.
-pub(super) fn output_chains_blocking_non_vpn_traffic(table: &Value) -> Vec<&str> {
-    let is_switch = |rule: &Value| {
-        let last_statement =
-            chain_and_statements(rule).and_then(|(_, statements)| statements.last());
-        let is_for_tunnel = interfaces_in_rule(rule, "oif").any(|interface| {
-            starts_with_any(interface, &TUNNEL_PREFIXES) || is_vpn_name(interface)
-        });
-        let jumps_to_client = last_statement
-            .is_some_and(|statement| is_vpn_name(str_or_empty(&statement["jump"]["target"])));
-        let blocks_uplink = last_statement.is_some_and(is_drop_or_reject)
+pub(super) fn output_chains_blocking_non_vpn_traffic(listing: &Listing) -> Vec<&str> {
+    let is_switch = |rule: &ListedRule| {
+        let blocks_uplink = rule.statements.last().is_some_and(is_drop_or_reject)
             && matches_all_packets_to_physical_interface(rule);
-        is_for_tunnel || jumps_to_client || blocks_uplink
+        is_for_tunnel(rule) || jumps_to_vpn_chain(rule) || blocks_uplink
     };
     // ufw puts the user's output rules into a separate chain, such as `ufw-user-output`. Treat
     // these rules as part of `OUTPUT`.
-    let is_in_chain = |rule: &Value, name: &str| {
-        let chain = str_or_empty(&rule["chain"]);
-        chain == name || name == "OUTPUT" && chain.ends_with("-user-output")
+    let is_in_chain = |rule: &ListedRule, name: &str| {
+        rule.chain == name || name == "OUTPUT" && rule.chain.ends_with("-user-output")
     };
-    let outputs =
-        objects(table).map(|object| &object["chain"]).filter(|chain| filters_output(chain));
-    let names = outputs.map(|chain| str_or_empty(&chain["name"]));
+    let outputs = listing.chains.iter().filter(|chain| filters_output(chain));
+    let names = outputs.map(|chain| chain.name.as_str());
     names
-        .filter(|name| rules_of(table).any(|rule| is_in_chain(rule, name) && is_switch(rule)))
+        .filter(|name| listing.rules.iter().any(|rule| is_in_chain(rule, name) && is_switch(rule)))
         .collect()
 }
 
 /// Whether a base chain can drop the packets that leave this machine.
-pub(super) fn filters_output(chain: &Value) -> bool {
-    matches!(str_or_empty(&chain["hook"]), "output" | "postrouting") && chain["type"] != "nat"
+pub(super) fn filters_output(chain: &ListedChain) -> bool {
+    matches!(chain.hook.as_str(), "output" | "postrouting") && chain.kind != "nat"
 }
 
 /// Returns whether a rule matches all packets that leave through an uplink such as `eth0`. The rule
 /// may make exceptions with `!=`, but must have no other conditions.
-fn matches_all_packets_to_physical_interface(rule: &Value) -> bool {
+fn matches_all_packets_to_physical_interface(rule: &ListedRule) -> bool {
     interfaces_in_rule(rule, "oif").any(|link| starts_with_any(link, &UPLINK_PREFIXES))
         && conditions_of(rule)
-            .all(|condition| is_condition_on_interface(condition, "oif") || condition["op"] == "!=")
+            .all(|condition| is_condition_on_interface(condition, "oif") || condition.op == "!=")
 }
 
-/// Checks whether the firewall `table` blocks this machine's HTTPS connections to the internet on
+/// Checks whether a firewall table blocks this machine's HTTPS connections to the internet on
 /// every real network interface, such as `eth0`. Rules for specific users or packet marks are
 /// ignored.
 ///
 /// If the connections are blocked, returns the chains on the path of a blocked packet. Otherwise
 /// returns an empty list.
-fn chains_blocking_web_traffic(table: &Value) -> Vec<String> {
-    let mut web_packet = Packet::to_the_web(parse_table_family_and_name(table).family == "ip6");
+fn chains_blocking_web_traffic(listing: &Listing) -> Vec<String> {
+    let family = if listing.table.family == "ip6" { Family::V6 } else { Family::V4 };
+    let mut web_packet = Packet::to_the_web(family);
     // Skip rules that apply only to a specific user or packet mark, because the packet of an
     // ordinary process does not match them.
-    let applies_to_ordinary_packet = |condition: &Value| {
-        condition["op"] == "!=" || web_packet.evaluate_expression(&condition["left"]).is_some()
+    let applies_to_ordinary_packet = |condition: &Match| {
+        condition.op == "!=" || web_packet.evaluate_expression(&condition.left).is_some()
     };
-    let rules = rules_of(table).filter(|rule| conditions_of(rule).all(applies_to_ordinary_packet));
-    let simulator = TableSimulator::new(table, rules.filter_map(chain_and_statements));
-    let output_interfaces = rules_of(table).flat_map(|rule| interfaces_in_rule(rule, "oif"));
+    let rules =
+        listing.rules.iter().filter(|rule| conditions_of(rule).all(applies_to_ordinary_packet));
+    let simulator = TableSimulator::new(listing, rules.map(chain_and_statements));
+    let output_interfaces = listing.rules.iter().flat_map(|rule| interfaces_in_rule(rule, "oif"));
     let mut trail = Vec::new();
     for link in
         output_interfaces.filter(|link| starts_with_any(link, &UPLINK_PREFIXES)).chain(["eth0"])
     {
         web_packet.output = Some(link.into());
-        let outputs =
-            objects(table).map(|object| &object["chain"]).filter(|chain| chain["hook"] == "output");
+        let outputs = listing.chains.iter().filter(|chain| chain.hook == "output");
         // Find a chain that drops the packet. Usually it is enough that the chain may drop it. The
         // table `filter` is an exception, because many of its rules use iptables extensions that
         // Skiff cannot evaluate. In that table, the drop must be certain.
         let dropped =
             outputs.map(|chain| simulator.simulate_packet(chain, &web_packet)).find(|outcome| {
-                !outcome.may_pass
-                    || outcome.dropped_in.is_some()
-                        && parse_table_family_and_name(table).name != "filter"
+                !outcome.may_pass || outcome.dropped_in.is_some() && listing.table.name != "filter"
             });
         let Some(outcome) = dropped else { return Vec::new() };
         trail = outcome.trail;
@@ -179,14 +162,29 @@ fn chains_blocking_web_traffic(table: &Value) -> Vec<String> {
 
 /// Returns whether a rule opens a TCP port for all destination addresses. A VPN client does not do
 /// that, because it opens ports only for the addresses of its VPN servers.
-fn opens_tcp_port(rule: &Value) -> bool {
-    // Search the rule's JSON as text, because the port may be nested in a concatenation or in the
-    // key of a map.
-    let words = rule["expr"].to_string();
-    words.contains("dport")
-        && words.contains("tcp")
-        && !words.contains("daddr")
-        && !chain_and_statements(rule).and_then(|rule| rule.1.last()).is_some_and(is_drop_or_reject)
+fn opens_tcp_port(rule: &ListedRule) -> bool {
+    // Search the whole rule, because the port may be nested in a concatenation or in the key of a
+    // map.
+    let mentions = |word: &str| rule.statements.iter().any(|statement| statement.mentions(word));
+    mentions("dport")
+        && mentions("tcp")
+        && !mentions("daddr")
+        && !rule.statements.last().is_some_and(is_drop_or_reject)
+}
+
+/// Returns whether a rule names the interface of a VPN as the output interface.
+fn is_for_tunnel(rule: &ListedRule) -> bool {
+    interfaces_in_rule(rule, "oif")
+        .any(|interface| starts_with_any(interface, &TUNNEL_PREFIXES) || is_vpn_name(interface))
+}
+
+/// Returns whether a rule jumps to a chain whose name suggests a VPN.
+fn jumps_to_vpn_chain(rule: &ListedRule) -> bool {
+    rule.statements.last().and_then(Statement::jump_target).is_some_and(is_vpn_name)
+}
+
+fn matches_on_mark(rule: &ListedRule) -> bool {
+    conditions_of(rule).any(|condition| condition.left.meta_key() == Some("mark"))
 }
 
 fn starts_with_any(name: &str, prefixes: &[&str]) -> bool {
@@ -198,29 +196,27 @@ fn is_vpn_name(name: &str) -> bool {
     VPN_NAME_PARTS.split(' ').any(|part| name.contains(part))
 }
 
-fn conditions_of(rule: &Value) -> impl Iterator<Item = &Value> {
-    rule["expr"].as_array().into_iter().flatten().filter_map(|statement| statement.get("match"))
+fn conditions_of(rule: &ListedRule) -> impl Iterator<Item = &Match> {
+    rule.statements.iter().filter_map(Statement::as_match)
 }
 
-fn is_condition_on_interface(condition: &Value, side: &str) -> bool {
-    str_or_empty(&condition["left"]["meta"]["key"]).starts_with(side)
+fn is_condition_on_interface(condition: &Match, side: &str) -> bool {
+    condition.left.meta_key().is_some_and(|key| key.starts_with(side))
 }
 
 /// Iterates over the interface names that appear in a rule's matches. `side` is `iif` for input
-/// interfaces, or `oif` for output interfaces.
-fn interfaces_in_rule<'a>(rule: &'a Value, side: &str) -> impl Iterator<Item = &'a str> {
+/// interfaces, or `oif` for output interfaces. An interface that is given in another way, such as
+/// by its index, has an empty name.
+fn interfaces_in_rule<'a>(rule: &'a ListedRule, side: &str) -> impl Iterator<Item = &'a str> {
     let named = conditions_of(rule)
         .filter(move |condition| is_condition_on_interface(condition, side))
-        .map(|condition| &condition["right"]);
+        .map(|condition| &condition.right);
     named
-        .flat_map(|operand| {
-            operand["set"].as_array().map_or(std::slice::from_ref(operand), Vec::as_slice)
+        .flat_map(|operand| match operand {
+            Expr::Set(elements) => elements.as_slice(),
+            single => std::slice::from_ref(single),
         })
-        .map(str_or_empty)
-}
-
-fn str_or_empty(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
+        .map(|interface| interface.as_text().unwrap_or_default())
 }
 
 #[cfg(test)]

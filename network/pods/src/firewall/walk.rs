@@ -5,24 +5,20 @@
 
 use std::collections::HashMap;
 
-use serde_json::{Value, json};
-use skiff_network_host::nft::objects;
+use skiff_network_host::nft::statement::{Expr, Match, Statement, Verdict};
+use skiff_network_host::nft::{ListedChain, Listing};
 
 use super::packet::Packet;
-
-/// The nftables statements that do not affect whether a packet matches a rule or is dropped.
-const NEUTRAL_STATEMENTS: [&str; 7] =
-    ["counter", "log", "mangle", "flow", "continue", "last", "ct helper"];
 
 /// The simulation follows jumps between chains up to this depth. The kernel's own limit is lower.
 const MAX_JUMP_DEPTH: usize = 32;
 
 /// The chains and sets of one nftables table, for simulating packets.
 pub(super) struct TableSimulator<'a> {
-    rules: HashMap<&'a str, Vec<&'a [Value]>>,
+    rules: HashMap<&'a str, Vec<&'a [Statement]>>,
     /// The table's named sets and maps. The key is `@NAME`, as in a rule, and the value has the
-    /// same JSON form as an anonymous set.
-    sets: HashMap<String, Value>,
+    /// same form as an anonymous set.
+    sets: HashMap<String, Expr>,
 }
 
 /// What can happen to a simulated packet in a base chain. If a match is unknown, both passing and
@@ -40,14 +36,14 @@ pub(super) struct PacketOutcome {
 impl<'a> TableSimulator<'a> {
     /// Prepares to simulate how one nftables table treats packets.
     ///
-    /// The named sets are read from `table`, which is the table's JSON listing. The rules are
-    /// passed separately in `rules`, as pairs of a chain name and the statements of one rule.
-    pub(super) fn new(table: &Value, rules: impl Iterator<Item = (&'a str, &'a [Value])>) -> Self {
-        let sets = objects(table).filter_map(|object| {
-            let set = object.get("set").or(object.get("map"))?;
-            let elements = set["elem"].as_array().cloned().unwrap_or_default();
-            Some((format!("@{}", set["name"].as_str()?), json!({"set": elements})))
-        });
+    /// The named sets are read from `listing`. The rules are passed separately in `rules`, as pairs
+    /// of a chain name and the statements of one rule.
+    pub(super) fn new(
+        listing: &Listing,
+        rules: impl Iterator<Item = (&'a str, &'a [Statement])>,
+    ) -> Self {
+        let sets = listing.sets.iter().chain(&listing.maps);
+        let sets = sets.map(|set| (format!("@{}", set.name), Expr::Set(set.elements.clone())));
         let mut chains = Self { rules: HashMap::new(), sets: sets.collect() };
         for (chain, statements) in rules {
             chains.rules.entry(chain).or_default().push(statements);
@@ -56,12 +52,12 @@ impl<'a> TableSimulator<'a> {
     }
 
     /// Simulates sending `packet` into the base chain `base`, and returns what can happen to it.
-    pub(super) fn simulate_packet(&self, base: &Value, packet: &Packet) -> PacketOutcome {
+    pub(super) fn simulate_packet(&self, base: &ListedChain, packet: &Packet) -> PacketOutcome {
         let mut outcome = PacketOutcome::default();
-        let name = base["name"].as_str().unwrap_or_default();
+        let name = base.name.as_str();
         let may_reach_policy = self.simulate_firewall_chain(name, packet, 0, &mut outcome);
         if may_reach_policy {
-            if base["policy"] == "drop" {
+            if base.policy == "drop" {
                 outcome.dropped_in = Some(name.to_owned());
             } else {
                 outcome.may_pass = true;
@@ -83,20 +79,23 @@ impl<'a> TableSimulator<'a> {
         outcome.trail.push(chain.to_owned());
         let mut may_return = false;
         for rule in self.rules.get(chain).into_iter().flatten() {
-            let Some((verdict, target, is_certain)) = self.evaluate_rule(rule, packet) else {
+            let Some(Decision { verdict, is_certain }) = self.evaluate_rule(rule, packet) else {
                 continue;
             };
             let mut may_continue = !is_certain;
             match verdict {
-                "accept" => outcome.may_pass = true,
-                "return" => may_return = true,
-                "jump" if depth < MAX_JUMP_DEPTH => {
+                Verdict::Continue => may_continue = true,
+                Verdict::Accept => outcome.may_pass = true,
+                Verdict::Return => may_return = true,
+                Verdict::Jump { target } if depth < MAX_JUMP_DEPTH => {
                     may_continue |= self.simulate_firewall_chain(target, packet, depth + 1, outcome)
                 }
-                "goto" if depth < MAX_JUMP_DEPTH => {
+                Verdict::Goto { target } if depth < MAX_JUMP_DEPTH => {
                     may_return |= self.simulate_firewall_chain(target, packet, depth + 1, outcome)
                 }
-                _ => outcome.dropped_in = Some(chain.to_owned()),
+                Verdict::Drop | Verdict::Jump { .. } | Verdict::Goto { .. } => {
+                    outcome.dropped_in = Some(chain.to_owned())
+                }
             }
             if !may_continue {
                 return may_return;
@@ -105,46 +104,35 @@ impl<'a> TableSimulator<'a> {
         true
     }
 
-    /// Evaluates one rule for `packet`. Returns the verdict, the target chain of a `jump` or
-    /// `goto`, and whether the rule certainly matches. Returns `None` if the rule does not match,
-    /// or has no verdict.
-    fn evaluate_rule<'s>(
-        &'s self,
-        rule: &'s [Value],
-        packet: &Packet,
-    ) -> Option<(&'s str, &'s str, bool)> {
-        const MAY_DROP: Option<(&str, &str, bool)> = Some(("drop", "", false));
+    /// Evaluates one rule for `packet`. Returns `None` if the rule does not match, or has no
+    /// verdict.
+    fn evaluate_rule<'s>(&'s self, rule: &'s [Statement], packet: &Packet) -> Option<Decision<'s>> {
         let mut is_certain = true;
-        for (kind, body) in rule.iter().filter_map(Value::as_object).flatten() {
-            let applies = match kind.as_str() {
-                "accept" | "drop" | "reject" | "return" | "jump" | "goto" => {
-                    return Some((kind, body["target"].as_str().unwrap_or_default(), is_certain));
+        for statement in rule {
+            let applies = match statement {
+                Statement::Verdict(Verdict::Continue)
+                | Statement::Counter(_)
+                | Statement::Log(_)
+                | Statement::Action(_)
+                | Statement::Text(_) => Some(true),
+                Statement::Verdict(verdict) => return Some(Decision { verdict, is_certain }),
+                Statement::Reject(_) => return Some(Decision { verdict: &DROP, is_certain }),
+                Statement::Xt(Some(extension)) if extension.name == "REJECT" => {
+                    return Some(Decision { verdict: &DROP, is_certain });
                 }
-                "xt" if body["name"] == "REJECT" => return Some(("reject", "", is_certain)),
-                "xt" if body["name"] == "comment" => Some(true),
-                "queue" => return MAY_DROP,
-                "vmap" => {
-                    let Some(key) = packet.evaluate_expression(&body["key"]) else {
-                        return MAY_DROP;
-                    };
-                    let mut entries =
-                        self.resolve_named_set(&body["data"])["set"].as_array()?.iter();
-                    let entry =
-                        entries.find(|entry| key.matches_value(&entry[0]) != Some(false))?;
-                    let Some(true) = key.matches_value(&entry[0]) else { return MAY_DROP };
-                    let (verdict, target, _) =
-                        self.evaluate_rule(std::slice::from_ref(&entry[1]), packet)?;
-                    return Some((verdict, target, is_certain));
+                Statement::Xt(Some(extension)) if extension.name == "comment" => Some(true),
+                Statement::Queue(_) => return Some(Decision::may_drop()),
+                Statement::Vmap { key, data } => {
+                    let mut decision = self.look_up_verdict(key, data, packet)?;
+                    decision.is_certain &= is_certain;
+                    return Some(decision);
                 }
-                "match" => {
-                    let op = body["op"].as_str().unwrap_or_default();
-                    packet.evaluate_match(&body["left"], op, self.resolve_named_set(&body["right"]))
+                Statement::Match(Match { left, op, right }) => {
+                    packet.evaluate_match(left, op, self.resolve_named_set(right))
                 }
-                // These nftables statements match while traffic stays below a rate, a quota or a
-                // number of connections. One simulated packet is always below. So the result is
-                // true, unless the statement is inverted, as in `limit rate over`.
-                "limit" | "quota" | "ct count" if body.is_object() => Some(body["inv"] != true),
-                other => NEUTRAL_STATEMENTS.contains(&other).then_some(true),
+                // One simulated packet is always below a rate, a quota or a number of connections.
+                Statement::Limit { is_inverted } => Some(!is_inverted),
+                Statement::Xt(_) | Statement::Other(_) => None,
             };
             if applies == Some(false) {
                 return None;
@@ -154,7 +142,48 @@ impl<'a> TableSimulator<'a> {
         None
     }
 
-    fn resolve_named_set<'s>(&'s self, value: &'s Value) -> &'s Value {
-        value.as_str().and_then(|name| self.sets.get(name)).unwrap_or(value)
+    /// Evaluates the statement `KEY vmap MAP`. Returns `None` if the map has no verdict for the
+    /// packet.
+    fn look_up_verdict<'s>(
+        &'s self,
+        key: &Expr,
+        map: &'s Expr,
+        packet: &Packet,
+    ) -> Option<Decision<'s>> {
+        let Some(key) = packet.evaluate_expression(key) else { return Some(Decision::may_drop()) };
+        let Expr::Set(entries) = self.resolve_named_set(map) else { return None };
+        for entry in entries {
+            let Expr::List(pair) = entry else { return Some(Decision::may_drop()) };
+            let [entry_key, Expr::Verdict(verdict)] = pair.as_slice() else {
+                return Some(Decision::may_drop());
+            };
+            match key.matches_value(entry_key) {
+                Some(false) => {}
+                Some(true) => return Some(Decision { verdict, is_certain: true }),
+                None => return Some(Decision::may_drop()),
+            }
+        }
+        None
+    }
+
+    fn resolve_named_set<'s>(&'s self, value: &'s Expr) -> &'s Expr {
+        value.as_text().and_then(|name| self.sets.get(name)).unwrap_or(value)
+    }
+}
+
+/// A rejected packet is lost like a dropped packet, so both get this verdict.
+static DROP: Verdict = Verdict::Drop;
+
+/// The verdict of a rule that may match the simulated packet.
+struct Decision<'a> {
+    verdict: &'a Verdict,
+    /// Whether the rule certainly matches.
+    is_certain: bool,
+}
+
+impl Decision<'_> {
+    /// The decision of a rule whose verdict is unknown.
+    fn may_drop() -> Self {
+        Self { verdict: &DROP, is_certain: false }
     }
 }

@@ -6,6 +6,7 @@ use skiff_test_needs::netns::echo;
 use skiff_test_needs::scaled;
 
 use super::*;
+use crate::firewall::Transit;
 
 #[track_caller]
 fn wait_until(what: &str, condition: impl Fn() -> bool) {
@@ -270,13 +271,12 @@ fn a_kill_switch_binds_pods_and_a_host_firewall_does_not() {
     set_up_node_with_pod(&node, &configs[0], &configs[..1], &pod);
     for (table, content, gets_out, is_changed) in cases {
         node.nft(&format!("table {table} {{ {content} }}\n"));
-        let mut packet = crate::firewall::Packet::to_the_web(false);
+        let mut packet = crate::firewall::Packet::to_the_web(Family::V4);
         packet.input = Some("skiff0".into());
         let is_blocked_by_vpn = node.block_on(move || async move {
             let firewall = crate::firewall::ensure_accept_rules;
-            assert!(
-                firewall(cluster, true).await.unwrap() && !firewall(cluster, true).await.unwrap()
-            );
+            assert!(firewall(cluster, Transit::Needed).await.unwrap());
+            assert!(!firewall(cluster, Transit::Needed).await.unwrap());
             let firewall = crate::firewall::Firewall::observe(cluster).await.unwrap();
             firewall.obstacles(&packet).first().map(|obstacle| firewall.is_of_vpn(obstacle))
         });
