@@ -39,7 +39,7 @@ pub struct TableNotices {
 
 /// Says which nftables tables another process has changed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Touched {
+pub struct ChangedTables {
     /// True if another process has damaged or reloaded Skiff's own nftables table, whose name was
     /// passed to [`TableNotices::subscribe`].
     ///
@@ -73,15 +73,15 @@ impl TableNotices {
 
     /// Waits until another process changes an nftables table. This method is cancel-safe, because
     /// the kernel reports each change in a single netlink datagram.
-    pub async fn changed(&mut self) -> io::Result<Touched> {
+    pub async fn changed(&mut self) -> io::Result<ChangedTables> {
         loop {
             let Some(datagram) = receive_datagram(&self.socket).await? else {
                 self.has_overflowed = true;
-                return Ok(Touched { own: true, others: true });
+                return Ok(ChangedTables { own: true, others: true });
             };
-            let touched = find_changed_tables(&datagram, self.own_table, nft::is_own_process);
-            if touched != Touched::default() {
-                return Ok(touched);
+            let changed = find_changed_tables(&datagram, self.own_table, nft::is_own_process);
+            if changed != ChangedTables::default() {
+                return Ok(changed);
             }
         }
     }
@@ -93,8 +93,8 @@ fn find_changed_tables(
     datagram: &[u8],
     own_table: &str,
     is_own_sender: impl Fn(u32) -> bool,
-) -> Touched {
-    let mut touched = Touched::default();
+) -> ChangedTables {
+    let mut changed = ChangedTables::default();
     for message in parse_messages(datagram) {
         let Some((header, attributes)) = message.payload.split_at_checked(4) else { continue };
         let family = i32::from(header[0]);
@@ -106,7 +106,7 @@ fn find_changed_tables(
         let Some(name) = find_attribute(attributes, TABLE_NAME_ATTRIBUTE) else { continue };
         let name = name.strip_suffix(&[0]).unwrap_or(&name);
         if name == own_table.as_bytes() {
-            touched.own |= matches!(
+            changed.own |= matches!(
                 i32::from(message.kind & 0xff),
                 libc::NFT_MSG_DELTABLE
                     | libc::NFT_MSG_NEWCHAIN
@@ -118,10 +118,10 @@ fn find_changed_tables(
         } else {
             // Count only changes of tables, chains and rules, which have the lowest message types.
             // Ignore sets, because tools such as fail2ban change their address sets often.
-            touched.others |= i32::from(message.kind & 0xff) <= libc::NFT_MSG_DELRULE;
+            changed.others |= i32::from(message.kind & 0xff) <= libc::NFT_MSG_DELRULE;
         }
     }
-    touched
+    changed
 }
 
 /// Describes which changes of links, addresses and routes a subscriber wants to be told about.
@@ -311,7 +311,7 @@ mod tests {
             let reported = find_changed_tables(&datagram, "ours", |sender| sender == 7);
             assert_eq!(
                 reported,
-                Touched { own: own_table_changed, others: others_changed },
+                ChangedTables { own: own_table_changed, others: others_changed },
                 "{name}"
             );
         }

@@ -5,16 +5,18 @@
 //! namespace. Then it waits until the main loop has loaded that revision.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 use kube::Client;
 use serde::Deserialize;
+use skiff_client::chain;
+use skiff_network_host::nft::NftError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::pod::Pod;
-use crate::str_or_empty;
 
 /// The timeout for listing a namespace's policies. If the API server does not respond in time, the
 /// pod starts with the policies that this node has already cached.
@@ -25,8 +27,22 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pod's NetworkPolicies are not loaded yet, so the pod must not be connected to the network.
 /// The caller should try again later.
 #[derive(Debug, thiserror::Error)]
-#[error("the pod's NetworkPolicies are not in force yet: {0}")]
-pub struct GateError(pub(crate) String);
+pub enum GateError {
+    /// The kernel has not accepted the rules.
+    #[error("{NOT_IN_FORCE}: {}", chain(&**error))]
+    Load {
+        /// The error of the attempt to load the rules, which all waiting pods share.
+        error: Arc<NftError>,
+    },
+    /// The main loop has stopped.
+    #[error("{NOT_IN_FORCE}: the agent is stopping on this node")]
+    Stopping,
+    /// The watches have not delivered the policies in time.
+    #[error("{NOT_IN_FORCE}: the node is waiting for the API server")]
+    TimedOut,
+}
+
+const NOT_IN_FORCE: &str = "the pod's NetworkPolicies are not in force yet";
 
 /// The node cannot load the rules for NetworkPolicies into its kernel.
 #[derive(Debug, Clone)]
@@ -119,8 +135,8 @@ impl Gate {
         .await;
         match timeout(LOAD_TIMEOUT, loaded_rx).await {
             Ok(Ok(loaded)) => loaded,
-            Ok(Err(_)) => Err(GateError("the agent is stopping on this node".into())),
-            Err(_) => Err(GateError("the node is waiting for the API server".into())),
+            Ok(Err(_)) => Err(GateError::Stopping),
+            Err(_) => Err(GateError::TimedOut),
         }
     }
 
@@ -167,9 +183,9 @@ struct Metadata {
 fn read_pod_ignoring_status(pod: &core::Pod) -> Option<Pod> {
     // Leave out the pod's status, because it may still describe an earlier sandbox.
     let object = serde_json::json!({"metadata": pod.metadata, "spec": pod.spec});
-    let mut pod = Pod::read(&object)?;
+    let mut reduced = Pod::read(&object)?;
     // Always use the pod's real UID, because the pod's interface is named after it. Do so even if
     // an annotation claims that the pod is a mirror pod.
-    pod.uid = str_or_empty(&object["metadata"]["uid"]).into();
-    Some(pod)
+    reduced.uid = pod.metadata.uid.as_deref().unwrap_or_default().into();
+    Some(reduced)
 }

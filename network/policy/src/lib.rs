@@ -7,6 +7,7 @@
 //! The modules, in reading order:
 //!
 //! - `policy` and `pod` reduce the API objects to the fields that matter, and `view` caches them.
+//!   `object` decodes the JSON of pods and of metadata.
 //! - `rules` plans the table's content, and `table` loads the changes into the kernel.
 //! - `reload` loads the whole table when its content in the kernel is not known.
 //! - `run` is the main loop.
@@ -43,13 +44,14 @@ mod counters;
 mod explain;
 
 mod name;
+mod object;
 mod ranges;
 mod selector;
 mod watch;
 
 pub use counters::{Counters, counters};
 pub use explain::{Connection, Verdict};
-pub use gate::{Gate, GateError};
+pub use gate::{EnforcementFailure, Gate, GateError};
 pub use name::Name;
 pub use pod::Pod;
 pub use policy::{Direction, Peers, Protocol, Rule};
@@ -58,25 +60,3 @@ pub use run::start;
 pub use selector::{LabelMap, Selector};
 pub use table::{Table, teardown};
 pub use view::{Kind, View};
-
-use serde_json::Value;
-
-/// Returns the items of a JSON array, or an empty slice if `list` is not an array.
-fn items_or_empty(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// Returns the content of a JSON string, or an empty string if `value` is not a string.
-fn str_or_empty(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn port_number(value: &Value) -> Option<u16> {
-    value.as_u64()?.try_into().ok()
-}
-
-/// Returns an object's `resourceVersion` as a number, or 0 if it is missing. In Skiff, resource
-/// versions are numbers that grow with every write.
-fn object_revision(object: &Value) -> u64 {
-    str_or_empty(&object["metadata"]["resourceVersion"]).parse().unwrap_or(0)
-}

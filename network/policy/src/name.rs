@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::str_or_empty;
+use crate::object::Metadata;
 
 /// Namespace and name of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -14,8 +14,8 @@ pub struct Name {
 impl Name {
     /// Reads the namespace and the name from an object's metadata.
     pub fn of(object: &Value) -> Self {
-        let field = |name: &str| str_or_empty(&object["metadata"][name]).into();
-        Self { namespace: field("namespace"), name: field("name") }
+        let Metadata { namespace, name, .. } = Metadata::of(object);
+        Self { namespace, name }
     }
 }
 

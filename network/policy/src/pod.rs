@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::name::Name;
+use crate::object::{PodObject, PodStatus};
 use crate::policy::Protocol;
-use crate::selector::Labels;
-use crate::{items_or_empty, port_number, str_or_empty};
+use crate::selector::{LabelMap, Labels};
 
 /// The key of the label that identifies the gateway's pods in `kube-system`.
 const GATEWAY_LABEL: &str = "app.kubernetes.io/name";
@@ -34,31 +34,26 @@ impl Pod {
     /// Reads a pod from its JSON form. Returns `None` if the pod uses the host's network or has
     /// terminated. A terminated pod is ignored because another pod may already have its address.
     pub fn read(pod: &Value) -> Option<Self> {
-        let metadata = &pod["metadata"];
-        let spec = &pod["spec"];
-        let status = &pod["status"];
-        if spec["hostNetwork"] == true
-            || matches!(str_or_empty(&status["phase"]), "Succeeded" | "Failed")
-        {
+        Self::from_object(PodObject::read(pod))
+    }
+
+    pub(crate) fn from_object(PodObject { metadata, spec, status }: PodObject) -> Option<Self> {
+        if spec.host_network || matches!(&*status.phase, "Succeeded" | "Failed") {
             return None;
         }
-        let containers = items_or_empty(&spec["containers"])
-            .iter()
-            .chain(items_or_empty(&spec["initContainers"]));
-        let named_ports = containers
-            .flat_map(|container| items_or_empty(&container["ports"]))
-            .filter_map(|port| {
-                let name = port["name"].as_str()?.into();
-                Some((name, Protocol::of_port(port)?, port_number(&port["containerPort"])?))
-            });
-        let mirrored = metadata["annotations"]["kubernetes.io/config.mirror"].as_str();
+        let containers = spec.containers.into_iter().chain(spec.init_containers);
+        let named_ports = containers.flat_map(|container| container.ports).filter_map(|port| {
+            let protocol = Protocol::parse_or_tcp(port.protocol.as_deref())?;
+            Some((port.name?, protocol, port.container_port?))
+        });
+        let mirrored_uid = metadata.annotations.mirrored_uid;
         Some(Self {
-            name: Name::of(pod),
-            node: str_or_empty(&spec["nodeName"]).into(),
-            addresses: read_pod_ips(pod),
-            uid: mirrored.unwrap_or(str_or_empty(&metadata["uid"])).into(),
-            is_mirror: mirrored.is_some(),
-            labels: Labels::read(&metadata["labels"]),
+            name: Name { namespace: metadata.namespace, name: metadata.name },
+            node: spec.node_name,
+            addresses: parse_pod_ips(&status),
+            is_mirror: mirrored_uid.is_some(),
+            uid: mirrored_uid.unwrap_or(metadata.uid),
+            labels: metadata.labels,
             named_ports: named_ports.collect(),
         })
     }
@@ -70,7 +65,7 @@ impl Pod {
     pub fn cluster_dns() -> Self {
         Self {
             name: Name { namespace: "kube-system".into(), name: "kube-dns".into() },
-            labels: Labels::read(&json!({"k8s-app": "kube-dns"})),
+            labels: Labels::single("k8s-app", "kube-dns"),
             named_ports: [("dns".into(), Protocol::Udp, 53), ("dns-tcp".into(), Protocol::Tcp, 53)]
                 .into(),
             ..Self::default()
@@ -82,7 +77,7 @@ impl Pod {
     pub fn imaginary_gateway_pod() -> Self {
         Self {
             name: Name { namespace: "kube-system".into(), name: GATEWAY_NAME.into() },
-            labels: Labels::read(&json!({GATEWAY_LABEL: GATEWAY_NAME})),
+            labels: Labels::single(GATEWAY_LABEL, GATEWAY_NAME),
             ..Self::default()
         }
     }
@@ -102,13 +97,12 @@ impl Pod {
     }
 }
 
-pub(crate) fn is_gateway(pod: &Value) -> bool {
-    pod["spec"]["hostNetwork"] == true
-        && pod["metadata"]["namespace"] == "kube-system"
-        && pod["metadata"]["labels"][GATEWAY_LABEL] == GATEWAY_NAME
+pub(crate) fn is_gateway(pod: &PodObject) -> bool {
+    pod.spec.host_network
+        && &*pod.metadata.namespace == "kube-system"
+        && pod.metadata.labels.label(GATEWAY_LABEL) == Some(GATEWAY_NAME)
 }
 
-pub(crate) fn read_pod_ips(pod: &Value) -> Box<[IpAddr]> {
-    let entries = items_or_empty(&pod["status"]["podIPs"]).iter();
-    entries.filter_map(|entry| str_or_empty(&entry["ip"]).parse().ok()).collect()
+pub(crate) fn parse_pod_ips(status: &PodStatus) -> Box<[IpAddr]> {
+    status.pod_ips.iter().filter_map(|entry| entry.ip.parse::<IpAddr>().ok()).collect()
 }

@@ -2,18 +2,27 @@
 //! ports.
 //!
 //! The API server has already validated the policies. If a peer or a port still cannot be parsed,
-//! it matches no connection, so that the mistake never allows extra traffic.
+//! it matches no connection, so that the mistake never allows extra traffic. For the same reason, a
+//! policy that cannot be decoded at all denies all connections of the pods in its namespace.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use k8s_openapi::api::networking::v1::{
+    IPBlock, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer,
+    NetworkPolicyPort, NetworkPolicySpec,
+};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde::Deserialize;
 use serde_json::Value;
+use tracing::warn;
 
+use crate::name::Name;
+use crate::object::Port;
 use crate::ranges::AddressRanges;
 use crate::selector::{LabelMap, Selector};
-use crate::{items_or_empty, port_number, str_or_empty};
 
 /// Direction of a connection, seen from the pod that a policy selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -28,17 +37,11 @@ impl Direction {
     /// Whether a policy with these `policyTypes` isolates its pods in this direction.
     pub fn is_among<'a>(self, mut types: impl ExactSizeIterator<Item = &'a str>) -> bool {
         match self {
-            // Treat an empty `policyTypes` as `Ingress`. The list can be empty because Skiff's
-            // first release did not fill it in for a policy without a `spec`.
+            // Treat an empty `policyTypes` as `Ingress`. A stored policy without a `spec` can have
+            // an empty list.
             Self::Ingress => types.len() == 0 || types.any(|policy_type| policy_type == "Ingress"),
             Self::Egress => types.any(|policy_type| policy_type == "Egress"),
         }
-    }
-
-    /// Returns the entries of a rule's `from` (for ingress) or `to` (for egress). A rule without
-    /// entries allows all peers.
-    pub fn peers(self, rule: &Value) -> &[Value] {
-        items_or_empty(&rule[if self == Self::Ingress { "from" } else { "to" }])
     }
 }
 
@@ -73,7 +76,12 @@ impl Protocol {
     /// Reads the protocol of a port in a policy, container, Service or EndpointSlice. The default
     /// is TCP. Returns `None` if the protocol is unknown.
     pub fn of_port(port: &Value) -> Option<Self> {
-        port["protocol"].as_str().map_or(Some(Self::Tcp), Self::parse)
+        Self::parse_or_tcp(Port::deserialize(port).unwrap_or_default().protocol.as_deref())
+    }
+
+    /// Parses the field `protocol` of a port, whose default is TCP.
+    pub(crate) fn parse_or_tcp(name: Option<&str>) -> Option<Self> {
+        name.map_or(Some(Self::Tcp), Self::parse)
     }
 
     pub(crate) fn nft_keyword(self) -> &'static str {
@@ -132,22 +140,39 @@ pub(crate) enum NamespaceCondition {
     Selected(Selector),
 }
 
+/// A NetworkPolicy without its metadata.
+#[derive(Deserialize)]
+struct PolicyObject {
+    spec: Option<NetworkPolicySpec>,
+}
+
 impl Policy {
-    pub(crate) fn read(policy: &Value) -> Self {
-        let spec = &policy["spec"];
-        let namespace = str_or_empty(&policy["metadata"]["namespace"]);
-        let rules = |direction: Direction, list: &str| {
-            let rules = items_or_empty(&spec[list])
-                .iter()
-                .map(|rule| Rule::read(rule, direction, namespace));
-            direction
-                .is_among(items_or_empty(&spec["policyTypes"]).iter().map(str_or_empty))
-                .then(|| rules.collect())
-        };
+    /// Reads the policy `name` from its JSON form.
+    pub(crate) fn read(name: &Name, policy: &Value) -> Self {
+        match PolicyObject::deserialize(policy) {
+            Ok(object) => Self::new(&object.spec.unwrap_or_default(), &name.namespace),
+            Err(error) => {
+                warn!(
+                    policy = %name,
+                    %error,
+                    "cannot decode a NetworkPolicy, so it denies all connections of the pods in \
+                     its namespace; correct or delete the policy"
+                );
+                let no_rules = || Some(Box::default());
+                Self { pods: Selector::default(), ingress: no_rules(), egress: no_rules() }
+            }
+        }
+    }
+
+    fn new(spec: &NetworkPolicySpec, namespace: &str) -> Self {
+        let types = spec.policy_types.as_deref().unwrap_or_default();
+        let isolates = |direction: Direction| direction.is_among(types.iter().map(String::as_str));
+        let ingress = spec.ingress.iter().flatten().map(|rule| Rule::ingress(rule, namespace));
+        let egress = spec.egress.iter().flatten().map(|rule| Rule::egress(rule, namespace));
         Self {
-            pods: Selector::read(&spec["podSelector"]),
-            ingress: rules(Direction::Ingress, "ingress"),
-            egress: rules(Direction::Egress, "egress"),
+            pods: Selector::new(spec.pod_selector.as_ref()),
+            ingress: isolates(Direction::Ingress).then(|| ingress.collect()),
+            egress: isolates(Direction::Egress).then(|| egress.collect()),
         }
     }
 
@@ -163,13 +188,34 @@ impl Policy {
 
 impl Rule {
     /// Reads one ingress or egress rule from JSON. `namespace` is the namespace of the rule's
-    /// policy.
+    /// policy. A rule that cannot be decoded allows nothing.
     pub fn read(rule: &Value, direction: Direction, namespace: &str) -> Self {
-        let peers = direction.peers(rule);
-        let ports = items_or_empty(&rule["ports"]);
+        let decoded = match direction {
+            Direction::Ingress => NetworkPolicyIngressRule::deserialize(rule)
+                .map(|rule| Self::ingress(&rule, namespace)),
+            Direction::Egress => NetworkPolicyEgressRule::deserialize(rule)
+                .map(|rule| Self::egress(&rule, namespace)),
+        };
+        decoded.unwrap_or_else(|_| Self {
+            peers: Some(Peers::new(&[], namespace)),
+            ports: Some(Box::default()),
+        })
+    }
+
+    fn ingress(rule: &NetworkPolicyIngressRule, namespace: &str) -> Self {
+        let peers = rule.from.as_deref().unwrap_or_default();
+        Self::new(peers, rule.ports.as_deref().unwrap_or_default(), namespace)
+    }
+
+    fn egress(rule: &NetworkPolicyEgressRule, namespace: &str) -> Self {
+        let peers = rule.to.as_deref().unwrap_or_default();
+        Self::new(peers, rule.ports.as_deref().unwrap_or_default(), namespace)
+    }
+
+    fn new(peers: &[NetworkPolicyPeer], ports: &[NetworkPolicyPort], namespace: &str) -> Self {
         Self {
-            peers: (!peers.is_empty()).then(|| Peers::read(peers, namespace)),
-            ports: (!ports.is_empty()).then(|| ports.iter().filter_map(read_port).collect()),
+            peers: (!peers.is_empty()).then(|| Peers::new(peers, namespace)),
+            ports: (!ports.is_empty()).then(|| ports.iter().filter_map(parse_port).collect()),
         }
     }
 
@@ -187,25 +233,23 @@ impl Rule {
 
 impl Peers {
     /// Reads the entries of a rule's `from` or `to` list. `namespace` is the namespace of the
-    /// rule's policy.
+    /// rule's policy. An entry that cannot be decoded matches no peer.
     pub fn read(peers: &[Value], namespace: &str) -> Self {
+        let decoded = peers.iter().filter_map(|peer| NetworkPolicyPeer::deserialize(peer).ok());
+        Self::new(&Vec::from_iter(decoded), namespace)
+    }
+
+    fn new(peers: &[NetworkPolicyPeer], namespace: &str) -> Self {
         let selectors = peers.iter().filter_map(|peer| {
-            let namespaces = match (&peer["namespaceSelector"], &peer["podSelector"]) {
-                (Value::Null, Value::Null) => return None,
-                (Value::Null, _) => NamespaceCondition::Named(namespace.into()),
-                (selector, _) => NamespaceCondition::Selected(Selector::read(selector)),
+            let namespaces = match (&peer.namespace_selector, &peer.pod_selector) {
+                (None, None) => return None,
+                (None, Some(_)) => NamespaceCondition::Named(namespace.into()),
+                (Some(selector), _) => NamespaceCondition::Selected(Selector::new(Some(selector))),
             };
-            Some((namespaces, Selector::read(&peer["podSelector"])))
+            Some((namespaces, Selector::new(peer.pod_selector.as_ref())))
         });
         let selectors: Arc<[_]> = selectors.collect();
-        let net = |net: &Value| str_or_empty(net).parse::<IpNet>().ok();
-        let blocks = peers.iter().filter_map(|peer| {
-            let except = items_or_empty(&peer["ipBlock"]["except"])
-                .iter()
-                .map(net)
-                .collect::<Option<_>>()?;
-            Some((net(&peer["ipBlock"]["cidr"])?, except))
-        });
+        let blocks = peers.iter().filter_map(|peer| parse_block(peer.ip_block.as_ref()?));
         let pods = (!selectors.is_empty()).then_some(PodGroup::Selected(selectors));
         Self { pods, blocks: AddressRanges::new(blocks) }
     }
@@ -240,16 +284,23 @@ pub(crate) fn selects_pod<'a, L: LabelMap + 'a>(
     pairs.iter().any(|(namespaces, pods)| is_in(namespaces) && pods.matches(labels))
 }
 
-fn read_port(entry: &Value) -> Option<(Protocol, PolicyPort)> {
-    let port = match &entry["port"] {
-        Value::Null => PolicyPort::Numbers(0..=u16::MAX),
-        Value::String(name) => PolicyPort::Named(name.as_str().into()),
-        number => {
-            let first = port_number(number)?;
-            PolicyPort::Numbers(first..=port_number(&entry["endPort"]).unwrap_or(first).max(first))
+/// Returns the network of an `ipBlock` and its exceptions, or `None` if one of them is invalid.
+fn parse_block(block: &IPBlock) -> Option<(IpNet, Vec<IpNet>)> {
+    let exceptions = block.except.iter().flatten().map(|net| net.parse::<IpNet>().ok());
+    Some((block.cidr.parse().ok()?, exceptions.collect::<Option<_>>()?))
+}
+
+fn parse_port(entry: &NetworkPolicyPort) -> Option<(Protocol, PolicyPort)> {
+    let port = match &entry.port {
+        None => PolicyPort::Numbers(0..=u16::MAX),
+        Some(IntOrString::String(name)) => PolicyPort::Named(name.as_str().into()),
+        Some(IntOrString::Int(number)) => {
+            let first = u16::try_from(*number).ok()?;
+            let last = entry.end_port.and_then(|end| u16::try_from(end).ok()).unwrap_or(first);
+            PolicyPort::Numbers(first..=last.max(first))
         }
     };
-    Some((Protocol::of_port(entry)?, port))
+    Some((Protocol::parse_or_tcp(entry.protocol.as_deref())?, port))
 }
 
 #[cfg(test)]
@@ -260,6 +311,33 @@ mod tests {
 
     use super::*;
     use crate::{Connection, Kind, Pod, Verdict, View};
+
+    #[test]
+    fn a_policy_that_cannot_be_decoded_denies_everything_in_its_namespace() {
+        let broken_rule = json!({"from": "everybody"});
+        let policy = json!({
+            "metadata": {"namespace": "a", "name": "broken"},
+            "spec": {"podSelector": {"matchLabels": {"app": "db"}}, "ingress": [broken_rule]},
+        });
+        let mut view = View::default();
+        view.put(Kind::Policy, &policy);
+        let decide = |namespace: &str, direction| {
+            view.decide(&Connection {
+                pod: &Pod::read(&json!({"metadata": {"namespace": namespace}})).unwrap(),
+                direction,
+                peer_address: [10, 0, 0, 1].into(),
+                peer: None,
+                protocol: Protocol::Tcp,
+                port: 80,
+            })
+        };
+        for direction in [Direction::Ingress, Direction::Egress] {
+            assert_eq!(decide("a", direction), Verdict::Denied(vec![Name::of(&policy)]));
+            assert_eq!(decide("b", direction), Verdict::NotIsolated);
+        }
+        let rule = Rule::read(&broken_rule, Direction::Ingress, "a");
+        assert!(!rule.opens(Protocol::Tcp, 80, |_| true));
+    }
 
     #[test]
     fn a_single_rule_decides_as_the_view_does() {

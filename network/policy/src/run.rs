@@ -4,11 +4,12 @@
 //! start. It also restores the table if another process removes it.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kube::Client;
 use skiff_client::chain;
-use skiff_network_host::notices::{TableNotices, Touched};
+use skiff_network_host::notices::{ChangedTables, TableNotices};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -94,7 +95,7 @@ impl PolicyEnforcer {
                 1.. = requests_rx.recv_many(&mut requests, REQUEST_QUEUE_CAPACITY) => {
                     requests.drain(..).for_each(|request| self.handle_pod_attachment_change(request));
                 }
-                Some(touched) = notice => self.handle_external_nftables_change(touched?).await?,
+                Some(changed) = notice => self.handle_external_nftables_change(changed?).await?,
                 () = sleep_until(due), if self.not_before.is_some() => self.not_before = None,
             }
             self.waiters.retain(|waiter| !waiter.loaded_tx.is_closed());
@@ -114,10 +115,10 @@ impl PolicyEnforcer {
         }
     }
 
-    async fn handle_external_nftables_change(&mut self, touched: Touched) -> io::Result<()> {
+    async fn handle_external_nftables_change(&mut self, changed: ChangedTables) -> io::Result<()> {
         // React only to changes of Skiff's NetworkPolicy table. Also do nothing if a reload of that
         // table is already scheduled, because the reload replaces all rules anyway.
-        if !touched.own || self.not_before.is_some() {
+        if !changed.own || self.not_before.is_some() {
             return Ok(());
         }
         // One change by another program can cause many notifications. Open a new netlink socket for
@@ -159,20 +160,22 @@ impl PolicyEnforcer {
         if self.table_notices.is_none() {
             self.table_notices = Some(TableNotices::subscribe(TABLE_NAME)?);
         }
-        let loaded = self.table.sync(&mut self.view).await.map_err(|err| chain(&err));
-        if let Err(error) = &loaded {
+        let loaded = self.table.sync(&mut self.view).await.map_err(Arc::new);
+        let failure = loaded.as_ref().err().map(|err| chain(&**err));
+        if let Some(error) = &failure {
             warn!(
                 error,
                 "cannot load the rules for NetworkPolicies, will retry with a complete reload"
             );
             self.not_before = Some(skiff_util::clock::after(Instant::now(), RETRY_DELAY));
         }
-        self.publish_failure_state(loaded.as_ref().err());
+        self.publish_failure_state(failure.as_ref());
         for waiter in
             self.waiters.extract_if(.., |waiter| self.watches.has_reached_revision(waiter.revision))
         {
             // Sending fails if the pod worker has stopped waiting, which is harmless.
-            let _ = waiter.loaded_tx.send(loaded.clone().map_err(GateError));
+            let _ =
+                waiter.loaded_tx.send(loaded.clone().map_err(|error| GateError::Load { error }));
         }
         Ok(())
     }

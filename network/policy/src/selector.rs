@@ -3,21 +3,27 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use serde::Deserialize;
 use serde_json::Value;
 
-use crate::{items_or_empty, str_or_empty};
-
 /// The labels of a Kubernetes object, as a list of key-value pairs that is sorted by key.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "LabelsInJson")]
 pub(crate) struct Labels(Box<[(Box<str>, Box<str>)]>);
 
+/// Labels as an object has them. A value that is null counts as empty.
+type LabelsInJson = BTreeMap<Box<str>, Option<Box<str>>>;
+
+impl From<LabelsInJson> for Labels {
+    fn from(labels: LabelsInJson) -> Self {
+        Self(labels.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
+    }
+}
+
 impl Labels {
-    pub(crate) fn read(labels: &Value) -> Self {
-        let pairs = labels.as_object().into_iter().flatten();
-        let mut pairs: Box<[_]> =
-            pairs.map(|(key, value)| (key.as_str().into(), str_or_empty(value).into())).collect();
-        pairs.sort();
-        Self(pairs)
+    pub(crate) fn single(key: &str, value: &str) -> Self {
+        Self([(key.into(), value.into())].into())
     }
 }
 
@@ -55,25 +61,32 @@ struct LabelRequirement {
 }
 
 impl Selector {
-    /// Reads a label selector from JSON. A missing selector matches everything.
+    /// Reads the selector with which a policy selects its pods. A selector that is missing or
+    /// cannot be decoded matches everything, so that no pod escapes the policy.
     pub fn read(selector: &Value) -> Self {
-        let labels = Labels::read(&selector["matchLabels"]).0.into_iter();
-        let labels = labels.map(|(key, value)| LabelRequirement {
-            key,
-            values: [value].into(),
-            negated: false,
-        });
-        let expressions = items_or_empty(&selector["matchExpressions"]).iter().map(|expression| {
-            LabelRequirement {
-                key: str_or_empty(&expression["key"]).into(),
-                values: items_or_empty(&expression["values"])
-                    .iter()
-                    .map(|value| str_or_empty(value).into())
-                    .collect(),
-                negated: matches!(str_or_empty(&expression["operator"]), "NotIn" | "DoesNotExist"),
-            }
-        });
-        Self(labels.chain(expressions).collect())
+        Self::new(LabelSelector::deserialize(selector).ok().as_ref())
+    }
+
+    /// Converts a label selector of the API. A missing selector matches everything.
+    pub(crate) fn new(selector: Option<&LabelSelector>) -> Self {
+        let Some(selector) = selector else { return Self::default() };
+        let mut requirements = Vec::new();
+        for (key, value) in selector.match_labels.iter().flatten() {
+            requirements.push(LabelRequirement {
+                key: key.as_str().into(),
+                values: [value.as_str().into()].into(),
+                negated: false,
+            });
+        }
+        for expression in selector.match_expressions.iter().flatten() {
+            let values = expression.values.iter().flatten();
+            requirements.push(LabelRequirement {
+                key: expression.key.as_str().into(),
+                values: values.map(|value| Box::<str>::from(value.as_str())).collect(),
+                negated: matches!(expression.operator.as_str(), "NotIn" | "DoesNotExist"),
+            });
+        }
+        Self(requirements.into())
     }
 
     /// Returns whether `labels` meet all requirements of this selector.

@@ -11,7 +11,8 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use crate::name::Name;
-use crate::pod::{Pod, is_gateway, read_pod_ips};
+use crate::object::{Metadata, PodObject};
+use crate::pod::{Pod, is_gateway, parse_pod_ips};
 use crate::policy::{PodGroup, Policy, selects_pod};
 use crate::selector::Labels;
 
@@ -68,30 +69,37 @@ impl ViewChanges {
 impl View {
     /// Adds a NetworkPolicy, Namespace or Pod to this cache, or updates its cached copy.
     pub fn put(&mut self, kind: Kind, object: &Value) {
-        let name = Name::of(object);
         match kind {
             Kind::Policy => {
-                self.policies.insert(name, Policy::read(object));
+                let name = Name::of(object);
+                let policy = Policy::read(&name, object);
+                self.policies.insert(name, policy);
                 self.changes.policies = true;
             }
             Kind::Namespace => {
-                let labels = Labels::read(&object["metadata"]["labels"]);
-                let old = self.namespaces.insert(name.name, labels.clone());
+                let Metadata { name, labels, .. } = Metadata::of(object);
+                let old = self.namespaces.insert(name, labels.clone());
                 self.changes.all_pods |= old != Some(labels);
             }
-            Kind::Pod if is_gateway(object) => {
-                self.remove(kind, &name);
-                self.gateways.insert(name, read_pod_ips(object));
-                self.changes.policies = true;
-            }
-            Kind::Pod => {
-                let Some(pod) = Pod::read(object) else { return self.remove(kind, &name) };
-                let attached = self.attached.get(&pod.uid).cloned();
-                self.changes.record_pod_change(self.pods.insert(name, pod.clone()), Some(pod));
-                if let Some(attached) = attached {
-                    self.attach_local_pod(attached);
-                }
-            }
+            Kind::Pod => self.put_pod(PodObject::read(object)),
+        }
+    }
+
+    fn put_pod(&mut self, object: PodObject) {
+        let metadata = &object.metadata;
+        let name = Name { namespace: metadata.namespace.clone(), name: metadata.name.clone() };
+        if is_gateway(&object) {
+            self.remove(Kind::Pod, &name);
+            self.gateways.insert(name, parse_pod_ips(&object.status));
+            self.changes.policies = true;
+            return;
+        }
+
+        let Some(pod) = Pod::from_object(object) else { return self.remove(Kind::Pod, &name) };
+        let attached = self.attached.get(&pod.uid).cloned();
+        self.changes.record_pod_change(self.pods.insert(name, pod.clone()), Some(pod));
+        if let Some(attached) = attached {
+            self.attach_local_pod(attached);
         }
     }
 

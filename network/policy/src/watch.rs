@@ -11,7 +11,7 @@ use serde_json::Value;
 use skiff_client::{Api, Change, Delays, Reflector};
 
 use crate::name::Name;
-use crate::object_revision;
+use crate::object::Metadata;
 use crate::view::{Kind, View};
 
 /// The maximum number of watch events that are combined into one nftables transaction.
@@ -22,6 +22,8 @@ const LIST_PAGE_SIZE: u32 = 250;
 /// The kinds of object that a policy's selectors can match.
 const PEER_KINDS: [Kind; 2] = [Kind::Pod, Kind::Namespace];
 
+/// The watches deliver JSON, which the `View` decodes. A typed watch would skip a policy that it
+/// cannot decode, and so allow all traffic.
 type Watch = Reflector<Value, Name>;
 
 pub(crate) struct Watches {
@@ -85,8 +87,8 @@ impl Watches {
             Change::Listing => {}
             Change::Put(object) => {
                 if kind == Kind::Policy {
-                    self.newest_policy_revision =
-                        self.newest_policy_revision.max(object_revision(&object));
+                    let revision = Metadata::of(&object).revision();
+                    self.newest_policy_revision = self.newest_policy_revision.max(revision);
                 }
                 view.put(kind, &object);
             }

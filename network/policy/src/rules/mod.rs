@@ -75,8 +75,6 @@ pub struct Node {
     pub addresses: Vec<IpAddr>,
     /// The cluster IP that receives the pods' DNS queries.
     pub cluster_dns: IpAddr,
-    /// The version of the node's kernel, such as `6.1.0-28-amd64`. The rules do not depend on it.
-    pub kernel_release: String,
     /// Returns the name of a pod's interface on the node, given the pod's UID.
     pub interface: fn(&str) -> String,
 }

@@ -26,7 +26,6 @@ pub(crate) fn test_node(name: &str) -> skiff_network_policy::Node {
         name: name.to_owned(),
         addresses: vec![[192, 0, 2, 1].into()],
         cluster_dns: [10, 96, 0, 10].into(),
-        kernel_release: String::new(),
         interface: |uid| format!("skiff{uid}"),
     }
 }
