@@ -54,8 +54,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-pub use crate::loopback::{close_loopback, former_settings, open_loopback, restore_settings};
-
 /// The protocol number that marks a route as one of the proxy's routes (`proto` in `ip route`).
 const ROUTE_PROTOCOL: u8 = route::SERVICE_PROTOCOL;
 

@@ -35,7 +35,7 @@ mod external_ips;
 pub mod sync;
 
 pub mod host;
-mod loopback;
+pub mod loopback;
 
 pub mod dns;
 mod health;
@@ -181,7 +181,7 @@ async fn set_up_ip_family(
     // Collect the parameters of the nftables rules. They include the original value of the kernel
     // setting `route_localnet`, which the proxy changes only for IPv4.
     let saved = match family {
-        Family::V4 => host::former_settings(&config.data_dir).await?,
+        Family::V4 => loopback::former_settings(&config.data_dir).await?,
         Family::V6 => Vec::new(),
     };
     let cluster_dns = config.cluster_dns;
@@ -217,7 +217,7 @@ async fn set_up_ip_family(
     if family == Family::V4 {
         routes_result?;
         // Routing loopback addresses is safe now, because the chain `loopback-guard` is loaded.
-        host::open_loopback()?;
+        loopback::open_loopback()?;
     }
     Ok(rules)
 }
@@ -235,7 +235,7 @@ pub async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
 
 /// Restores the kernel settings, and then deletes the proxy's table of each IP family.
 async fn remove_proxy_nftables_tables(data_dir: &Path) -> anyhow::Result<()> {
-    host::restore_settings(data_dir).await?;
+    loopback::restore_settings(data_dir).await?;
     for family in Family::ALL.map(Family::nft) {
         let saved_chain = nft::observe(&["list", "chain", family, TABLE, "saved"]).await?;
         if saved_chain.is_some() {

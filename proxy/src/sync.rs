@@ -15,7 +15,7 @@ use std::sync::RwLock;
 use ipnet::IpNet;
 use serde_json::Value as Json;
 use skiff_client::chain;
-use skiff_network_host::flows::{self, Judged};
+use skiff_network_host::flows::{self, ValidEndpoints};
 use skiff_network_host::local_sets::LocalSets;
 use skiff_network_host::nft::{self, NftError, Table};
 use skiff_util::ip::Family;
@@ -49,11 +49,6 @@ pub struct Rules {
     host_addresses: Option<LocalSets>,
     /// The rules that are in the kernel, or `None` if the next pass must load the whole table.
     applied: Option<AppliedRules>,
-}
-
-/// Returns the complete ruleset for all Services in the view.
-pub fn plan_ruleset(view: &View, base: &BaseConfig, node: &NodeContext) -> Fragment {
-    plan_rules_for_all_services(view, base, node).ruleset
 }
 
 impl Rules {
@@ -184,18 +179,13 @@ impl Rules {
         let family = self.family();
         let table = Table::of(family, TABLE);
 
-        // The chain for DNS queries is named either `dns` or `dns-server`, and the existing table
-        // may use either name. `base` may contain only `dns-server`, so also update the chain
-        // `dns`.
-        let dns_chain = plan_base(&self.base_config).chains.remove_entry("dns");
-
         // Ensure that each chain exists. Its current rules are unknown, so record the chain as
         // empty in `observed`. `plan_changes` then sees a difference, flushes the chain and adds
         // the desired rules.
         let mut commands = Vec::new();
         let mut observed = Fragment::default();
         let mut desired = Fragment::default();
-        for (name, chain) in base.chains.into_iter().chain(dns_chain) {
+        for (name, chain) in base.chains {
             if self.is_host_specific_chain(&name) {
                 commands.push(table.add_chain(&name, None));
                 observed.chains.insert(name.clone(), Chain::default());
@@ -215,9 +205,9 @@ impl Rules {
     /// `apply_base` updates only such chains in an existing table.
     fn is_host_specific_chain(&self, name: &str) -> bool {
         match name {
-            "loopback-guard" => true,
+            "dns" | "loopback-guard" => true,
             "refuse" | "rejection" => !self.host_networks.is_empty(),
-            _ => name.starts_with("dns"),
+            _ => false,
         }
     }
 
@@ -255,7 +245,7 @@ impl Rules {
         mut applied: AppliedRules,
         view: &RwLock<View>,
         dirty: BTreeSet<ObjectName>,
-    ) -> Result<Judged, NftError> {
+    ) -> Result<ValidEndpoints, NftError> {
         // The cache of Services is locked only while planning. The lock is released before `nft`
         // applies the commands.
         let change = applied.plan_update(&lock_for_reading(view), &self.node, dirty);
@@ -267,7 +257,10 @@ impl Rules {
 
     /// Plans and loads the rules of all Services. Returns the valid endpoints of each UDP Service
     /// address, so that the caller can delete outdated conntrack entries.
-    async fn load_all_service_rules(&mut self, view: &RwLock<View>) -> Result<Judged, NftError> {
+    async fn load_all_service_rules(
+        &mut self,
+        view: &RwLock<View>,
+    ) -> Result<ValidEndpoints, NftError> {
         // Plan the ruleset, and adapt it to the networks of this host.
         let CompleteRulesetPlan { mut ruleset, applied } =
             plan_rules_for_all_services(&lock_for_reading(view), &self.base_config, &self.node);
@@ -300,7 +293,7 @@ impl Rules {
 
 /// Deletes the conntrack entries of UDP flows that do not lead to a valid endpoint. A failure is
 /// only logged, because the worst effect of an outdated flow is a time-out for its client.
-async fn delete_outdated_flows(family: Family, flows_to_check: Judged) {
+async fn delete_outdated_flows(family: Family, flows_to_check: ValidEndpoints) {
     match flows::forget(family, flows_to_check).await {
         Ok(0) => {}
         Ok(count) => debug!(count, "deleted outdated UDP flows"),

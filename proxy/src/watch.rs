@@ -35,6 +35,7 @@ use tracing::{info, warn};
 use crate::external_ips::ExternalIpConflictResolver;
 use crate::health::HealthChecks;
 use crate::host::{self, DEBOUNCE_DELAY};
+use crate::loopback;
 use crate::rules::TABLE;
 use crate::sync::Rules;
 use crate::view::{ObjectName, View, lock_for_reading, lock_for_writing, read_service, read_slice};
@@ -391,7 +392,7 @@ impl ProxyState {
         // addresses, but the chain `loopback-guard` blocks them. That chain may be missing now, so
         // turn the setting off until the table is repaired.
         if self.has_ipv4_table() {
-            host::close_loopback()?;
+            loopback::close_loopback()?;
         }
         self.request_reload_of_all_rules();
         self.schedule.schedule_nftables_repair();
@@ -480,7 +481,7 @@ impl ProxyState {
     fn finish_repair(&mut self) -> anyhow::Result<()> {
         self.schedule.needs_repair = false;
         if self.has_ipv4_table() {
-            host::open_loopback()?;
+            loopback::open_loopback()?;
         }
         self.schedule.repair_back_off.repaired(Instant::now());
         if let Some(warning) = self.schedule.repair_back_off.conflict_warning() {

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use crate::support::{base_config, create_connected_pod, dump_host_state, node_context};
 use skiff_network_host::connections::{self, Outcome};
-use skiff_proxy::host;
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
+use skiff_proxy::{host, loopback};
 use skiff_test_needs::netns::{Namespace, ask, echo};
 use skiff_test_needs::{ROOT, scaled, skipped};
 use tokio::sync::Mutex;
@@ -56,7 +56,7 @@ impl TestNetwork {
             view: Arc::default(),
         };
         scene.node.block_on(|| async {
-            host::open_loopback().unwrap();
+            loopback::open_loopback().unwrap();
             host::ensure_routes(base_config().service_cidr, IpAddr::V4(NODE).into()).await.unwrap();
         });
         scene.apply_rules(&[]);
@@ -486,7 +486,7 @@ fn teardown_restores_the_host() {
     scene.node.exec("nft add table ip somebody-else");
     let before = dump_host_state(&scene.node);
     scene.node.block_on(|| async {
-        host::open_loopback().unwrap();
+        loopback::open_loopback().unwrap();
         host::ensure_routes(base_config().service_cidr, IpAddr::V4(NODE).into()).await.unwrap();
     });
     *scene.rules.blocking_lock() = Rules::new(base_config(), node_context());

@@ -68,7 +68,6 @@ const ACK: u8 = 0x10;
 
 /// The most recent attempt of one pod to connect to one address and port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Attempt {
     /// The name of the pod's interface on the node.
     pub interface: String,

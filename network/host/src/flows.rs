@@ -46,7 +46,7 @@ const PORT_DESTINATION: u16 = 3;
 /// endpoints. An entry that leads to any other endpoint is stale. Entries for addresses that are
 /// not covered here are left alone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Judged {
+pub struct ValidEndpoints {
     /// Maps the IP address and port of a Service to the endpoints that may currently receive its
     /// packets.
     pub addresses: HashMap<SocketAddr, BTreeSet<SocketAddr>>,
@@ -67,15 +67,15 @@ struct FlowTuple {
 }
 
 /// Deletes the conntrack entries that still send a Service's UDP packets to a removed endpoint.
-/// `judged` lists the current endpoints of each Service address. Returns the number of deleted
+/// `valid` lists the current endpoints of each Service address. Returns the number of deleted
 /// entries.
 ///
 /// The work is done on another thread, so it does not block the async runtime.
-pub async fn forget(family: Family, judged: Judged) -> io::Result<usize> {
-    if judged == Judged::default() {
+pub async fn forget(family: Family, valid: ValidEndpoints) -> io::Result<usize> {
+    if valid == ValidEndpoints::default() {
         return Ok(0);
     }
-    tokio::task::spawn_blocking(move || delete_stale_udp_flows(family, &judged))
+    tokio::task::spawn_blocking(move || delete_stale_udp_flows(family, &valid))
         .await
         .map_err(io::Error::other)?
 }
@@ -96,11 +96,11 @@ pub fn forget_tcp(
     })
 }
 
-fn delete_stale_udp_flows(family: Family, judged: &Judged) -> io::Result<usize> {
+fn delete_stale_udp_flows(family: Family, valid: &ValidEndpoints) -> io::Result<usize> {
     let local_addresses = crate::local::addresses()?.into_iter().map(|(_, ip)| ip).collect();
     delete_matching_flows(family, &|original, reply| {
         i32::from(original.protocol) == libc::IPPROTO_UDP
-            && has_invalid_endpoint(original.destination, reply.source, judged, &local_addresses)
+            && has_invalid_endpoint(original.destination, reply.source, valid, &local_addresses)
     })
 }
 
@@ -156,18 +156,18 @@ fn delete_key_if_stale(
 fn has_invalid_endpoint(
     frontend: SocketAddr,
     endpoint: SocketAddr,
-    judged: &Judged,
+    valid: &ValidEndpoints,
     local_addresses: &BTreeSet<IpAddr>,
 ) -> bool {
     let is_local = || frontend.ip().is_loopback() || local_addresses.contains(&frontend.ip());
-    let node_port = || judged.node_ports.get(&frontend.port()).filter(|_| is_local());
-    match judged.addresses.get(&frontend).or_else(node_port) {
+    let node_port = || valid.node_ports.get(&frontend.port()).filter(|_| is_local());
+    match valid.addresses.get(&frontend).or_else(node_port) {
         Some(endpoints) => !endpoints.contains(&endpoint),
         // The destination is not a known Service address. Keep the conntrack entry if it does not
         // rewrite the destination, or if the destination is this machine. The reason is that real
         // machines may also have addresses inside the range of Service addresses.
         None if frontend == endpoint || is_local() => false,
-        None => judged.network.is_some_and(|network| network.contains(&frontend.ip())),
+        None => valid.network.is_some_and(|network| network.contains(&frontend.ip())),
     }
 }
 
@@ -205,9 +205,9 @@ mod tests {
         let pod = socket_addr("10.244.1.9:5353");
         let other = socket_addr("10.244.1.8:5353");
         let local = BTreeSet::from([IpAddr::from([192, 0, 2, 10])]);
-        let judged = |endpoints: &[SocketAddr]| {
+        let valid = |endpoints: &[SocketAddr]| {
             let endpoints: BTreeSet<_> = endpoints.iter().copied().collect();
-            Judged {
+            ValidEndpoints {
                 addresses: HashMap::from([(vip, endpoints.clone())]),
                 node_ports: HashMap::from([(30053, endpoints)]),
                 network: None,
@@ -222,16 +222,17 @@ mod tests {
             ("a node port's endpoint", node_port, pod, &[pod], false),
             ("a node port before its first endpoint", node_port, node_port, &[pod], true),
             ("another machine's port of that number", elsewhere, elsewhere, &[pod], false),
-            ("a frontend that is not judged", socket_addr("10.96.0.8:53"), pod, &[], false),
+            ("a frontend that is not listed", socket_addr("10.96.0.8:53"), pod, &[], false),
         ];
         for (name, frontend, endpoint, endpoints, stale) in cases {
             assert_eq!(
-                has_invalid_endpoint(frontend, endpoint, &judged(endpoints), &local),
+                has_invalid_endpoint(frontend, endpoint, &valid(endpoints), &local),
                 stale,
                 "{name}"
             );
         }
-        let whole = Judged { network: Some("10.96.0.0/16".parse().unwrap()), ..judged(&[pod]) };
+        let whole =
+            ValidEndpoints { network: Some("10.96.0.0/16".parse().unwrap()), ..valid(&[pod]) };
         assert!(
             has_invalid_endpoint(socket_addr("10.96.0.8:53"), pod, &whole, &local),
             "a service that is gone"

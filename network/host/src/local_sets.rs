@@ -95,7 +95,7 @@ impl LocalSets {
 
     /// Returns the commands that replace the contents of the nftables sets `local` and
     /// `local-by-link` with this machine's addresses. The commands also create the sets if they are
-    /// missing. A table from an earlier Skiff release does not have them.
+    /// missing, because the table may have been created without them.
     pub fn plan_refill(&self, table: Table<'_>, family: Family) -> Vec<Json> {
         let mut commands = Vec::from(Self::plan_add(table, family));
         commands

@@ -27,7 +27,6 @@ static JOURNAL: LazyLock<Mutex<Journal>> = LazyLock::new(Mutex::default);
 
 /// The most recent query of one client for the addresses of one name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Lookup {
     /// The name in the query, in lower case and without the final dot.
     pub name: String,

@@ -40,7 +40,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::{ContainerPort, PodSpec};
 use serde_json::Value;
-use skiff_network_host::flows::Judged;
+use skiff_network_host::flows::ValidEndpoints;
 use skiff_network_host::local_sets::is_local;
 use skiff_network_host::nft::expr::{dnat, header, ip, jump, matches};
 use skiff_network_host::nft::{Hook, Listing, Rule, Table};
@@ -167,8 +167,8 @@ pub(super) fn host_ports_in_listing(listing: &Listing) -> HostPortsByPod {
 pub(super) fn valid_udp_destinations<'a>(
     forwards: &HostPortsByPod,
     changed: impl Iterator<Item = &'a HostPortForward>,
-) -> Judged {
-    let mut destinations = Judged::default();
+) -> ValidEndpoints {
+    let mut destinations = ValidEndpoints::default();
     for changed_forward in changed {
         let changed_port = &changed_forward.port;
         if changed_port.protocol != "udp" {
@@ -194,7 +194,7 @@ pub(super) fn valid_udp_destinations<'a>(
 
 /// Returns the set of valid destinations for `host_port`. Adds an empty set if there is none yet.
 fn destinations_of_port<'a>(
-    destinations: &'a mut Judged,
+    destinations: &'a mut ValidEndpoints,
     host_port: &HostPort,
 ) -> &'a mut BTreeSet<SocketAddr> {
     match host_port.address {
@@ -325,7 +325,10 @@ mod tests {
         assert!(destinations.addresses[&"192.0.2.1:53".parse().unwrap()].contains(&pod));
         let port = HostPort { protocol: "tcp", ..on_all_addresses.port.clone() };
         let tcp = HostPortForward { port, ..on_all_addresses };
-        assert_eq!(valid_udp_destinations(&forwards, [&tcp].into_iter()), Judged::default());
+        assert_eq!(
+            valid_udp_destinations(&forwards, [&tcp].into_iter()),
+            ValidEndpoints::default()
+        );
     }
 
     #[test]

@@ -24,10 +24,13 @@
 //! If other software removes one of these objects, the module `reconcile` restores it. Addresses,
 //! routes and rules exist once for each IP family of the cluster (`stack`).
 //!
-//! The crate reads Nodes, and writes nothing to the API. On disk, it saves only the original values
-//! of kernel settings. A restarted agent finds the existing objects by their names, and adopts
-//! them. An interface's name identifies the pod, and its alias contains the pod's address. Because
-//! the names are fixed, several agents on one machine each need their own network namespace.
+//! The [`announcer`] runs beside the pod network. It makes the traffic of LoadBalancer Services
+//! arrive at this node, and is the only part of the crate that writes to the API.
+//!
+//! The pod network reads Nodes. On disk, it saves only the original values of kernel settings. A
+//! restarted agent finds the existing objects by their names, and adopts them. An interface's name
+//! identifies the pod, and its alias contains the pod's address. Because the names are fixed,
+//! several agents on one machine each need their own network namespace.
 //!
 //! The network works with strict reverse path filtering, because a packet and its reply use the
 //! same interface.

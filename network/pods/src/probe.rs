@@ -21,8 +21,7 @@
 //! node is in its subnet. An example is a WireGuard server with a /24 whose clients have a /32.
 //!
 //! If a peer does not respond at all, nothing changes. The peer may be stopped or behind a
-//! firewall, or it may run a version of Skiff that would not use the tunnel. A verdict is valid
-//! until one of the two agents restarts.
+//! firewall. A verdict is valid until one of the two agents restarts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -242,9 +241,10 @@ impl Prober {
         if kind == VERDICT {
             path.peer_needs_tunnel = needs_tunnel != 0;
             if requests_peer_result != 0 {
-                // The other node wants this node's test result, so run a test. Pass `false` to
-                // avoid asking for the other node's result, which has just arrived.
-                self.start_connectivity_probe(sender.ip(), false);
+                // The other node wants this node's test result, so run a test. Do not ask for the
+                // other node's result, which has just arrived.
+                let requests_peer_result = false;
+                self.start_connectivity_probe(sender.ip(), requests_peer_result);
             }
         }
     }

@@ -364,7 +364,8 @@ async fn observe_pod_addresses(
         let Some(key) = VethPair::key_in_interface_name(&link.name) else { continue };
 
         // Both the route to the pod and the interface's alias contain the pod's address. Either
-        // can be missing: other software may remove the route, and old versions set no alias.
+        // can be missing: other software may remove the route, and a running pod's interface may
+        // have been created without an alias.
         let route = routes.iter().find(|route| output_interface(route) == Some(link.index));
         if let Some(pod_net) = route.and_then(destination) {
             pod_addresses.insert(key.to_owned(), pod_net.addr());

@@ -15,7 +15,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use serde_json::Value as Json;
-use skiff_network_host::flows::Judged;
+use skiff_network_host::flows::ValidEndpoints;
 use skiff_util::ip::Family;
 use tracing::debug;
 
@@ -50,7 +50,7 @@ pub(crate) struct NftablesUpdatePlan {
     pub(crate) commands: Vec<Json>,
     /// The UDP addresses of Services whose conntrack entries may be outdated after the update. Each
     /// address is listed with its valid endpoints.
-    pub(crate) flows_to_check: Judged,
+    pub(crate) flows_to_check: ValidEndpoints,
 }
 
 /// The plan for loading a whole nftables table.
@@ -275,8 +275,12 @@ fn port_conflict_sort_key<'a>(view: &View, name: &'a ObjectName) -> PortConflict
 ///
 /// The result includes the service range, so that entries for cluster IPs without a Service are
 /// deleted too.
-pub(crate) fn plan_full_udp_conntrack_cleanup(ruleset: &Fragment, node: &NodeContext) -> Judged {
-    let mut flows = Judged { network: Some(node.service_cidr), ..Judged::default() };
+pub(crate) fn plan_full_udp_conntrack_cleanup(
+    ruleset: &Fragment,
+    node: &NodeContext,
+) -> ValidEndpoints {
+    let mut flows =
+        ValidEndpoints { network: Some(node.service_cidr), ..ValidEndpoints::default() };
     for (key, endpoints) in &ruleset.datagrams {
         record_valid_udp_endpoints(&mut flows, key, endpoints);
     }
@@ -285,8 +289,8 @@ pub(crate) fn plan_full_udp_conntrack_cleanup(ruleset: &Fragment, node: &NodeCon
 
 /// Returns the UDP addresses and node ports that have lost an endpoint, or have got their first
 /// endpoint. Their conntrack entries may be outdated after the update.
-fn plan_partial_udp_conntrack_cleanup(observed: &Fragment, desired: &Fragment) -> Judged {
-    let mut flows = Judged::default();
+fn plan_partial_udp_conntrack_cleanup(observed: &Fragment, desired: &Fragment) -> ValidEndpoints {
+    let mut flows = ValidEndpoints::default();
     let no_endpoints = BTreeSet::new();
     let keys: BTreeSet<_> = observed.datagrams.keys().chain(desired.datagrams.keys()).collect();
     for key in keys {
@@ -304,7 +308,11 @@ fn plan_partial_udp_conntrack_cleanup(observed: &Fragment, desired: &Fragment) -
 
 /// Records in `flows` that UDP traffic to the Service address or node port `key` may go only to
 /// `endpoints`.
-fn record_valid_udp_endpoints(flows: &mut Judged, key: &Key, endpoints: &BTreeSet<SocketAddr>) {
+fn record_valid_udp_endpoints(
+    flows: &mut ValidEndpoints,
+    key: &Key,
+    endpoints: &BTreeSet<SocketAddr>,
+) {
     match key {
         Key::Address(ip, _, port) => {
             flows.addresses.insert(SocketAddr::new(*ip, *port), endpoints.clone());

@@ -67,11 +67,6 @@ pub struct Forwarder {
     names_tx: watch::Sender<CustomDnsSettingsState>,
 }
 
-// `Forwarder` implemented `UnwindSafe` and `RefUnwindSafe` in released versions, and must continue
-// to do so. The locks of `parking_lot` lack both traits, so the compiler cannot derive them.
-impl std::panic::UnwindSafe for Forwarder {}
-impl std::panic::RefUnwindSafe for Forwarder {}
-
 /// The name servers that were last read from the host's `resolv.conf`.
 #[derive(Default)]
 struct HostNameServers {

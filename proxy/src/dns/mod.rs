@@ -67,11 +67,6 @@ pub struct DnsServer {
     handler: QueryHandler,
 }
 
-// `DnsServer` was unwind safe in released versions, and must remain so. The locks of `parking_lot`
-// do not implement these traits, so the compiler cannot derive them.
-impl std::panic::UnwindSafe for DnsServer {}
-impl std::panic::RefUnwindSafe for DnsServer {}
-
 impl DnsServer {
     /// Creates a DNS server that uses the same port for UDP and TCP, on a loopback address.
     ///

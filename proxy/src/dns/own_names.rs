@@ -157,17 +157,11 @@ pub(super) async fn watch_dns_settings(
                 }
                 change = changes.next() => change,
         };
-        let data = match (change, changes.list_error()) {
-            (Change::Put(config_map), _) => config_map.data.unwrap_or_default(),
-            (Change::Delete(_), _) => BTreeMap::new(),
-            (Change::Listed(listed), _) if listed.is_empty() => BTreeMap::new(),
-            // A master from an older release does not support custom DNS settings, and rejects the
-            // list request with 403 Forbidden. In that case, use the settings from the saved file,
-            // if there is one.
-            (_, Some(kube::Error::Api(status))) if status.code == 403 => {
-                read_saved_data().unwrap_or_default()
-            }
-            _ => continue,
+        let data = match change {
+            Change::Put(config_map) => config_map.data.unwrap_or_default(),
+            Change::Delete(_) => BTreeMap::new(),
+            Change::Listed(listed) if listed.is_empty() => BTreeMap::new(),
+            Change::Listing | Change::Listed(_) => continue,
         };
         names_tx.send_replace(parse_settings(&data));
 

@@ -295,35 +295,11 @@ pub(super) fn plan_host_sets(family: Family) -> Vec<Json> {
 /// Allows packets to `networks`, which are the host's real networks within the service range. The
 /// nftables chain `refuse` would otherwise reject these packets, because no Service has their
 /// address.
-///
-/// If there are such networks, the chain `dns` is also renamed, so that an older release of Skiff
-/// can still start after a downgrade.
 pub(crate) fn allow_packets_to_host_networks(fragment: &mut Fragment, networks: &[IpNet]) {
-    if networks.is_empty() {
-        return;
-    }
-    if let Some(refuse) = fragment.chains.get_mut("refuse") {
-        for &network in networks {
-            let to_network = matches(ip(Family::of(network), "daddr"), "==", prefix(network));
-            refuse.rules.insert(0, vec![to_network, verdict("return")].into());
-        }
-    }
-    rename_dns_chain(fragment);
-}
-
-/// Renames the chain `dns` to `dns-server`, so that a downgrade of Skiff works on a host that has
-/// networks within the service range.
-///
-/// On such a host, an older release cannot start if the table has a chain `dns`, but no chain
-/// `reject`. This table has no chain `reject`, because that word is a keyword of `nft`. If the
-/// chain `dns` is missing, the older release replaces the table.
-fn rename_dns_chain(fragment: &mut Fragment) {
-    let Some(chain) = fragment.chains.remove("dns") else { return };
-    fragment.chains.insert("dns-server".into(), chain);
-    for element in fragment.elements.values_mut() {
-        if element.value == Value::Verdict(Target::Dns) {
-            element.value = Value::Verdict(Target::Own("dns-server".into()));
-        }
+    let Some(refuse) = fragment.chains.get_mut("refuse") else { return };
+    for &network in networks {
+        let to_network = matches(ip(Family::of(network), "daddr"), "==", prefix(network));
+        refuse.rules.insert(0, vec![to_network, verdict("return")].into());
     }
 }
 

@@ -56,11 +56,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::{Value as Json, json};
-use skiff_network_host::nft::{self, Table};
+use skiff_network_host::nft::{self, Hook, Rule, Table};
 use skiff_util::ip::Family;
 
 use crate::view::Protocol;
-pub use skiff_network_host::nft::{Hook, Rule};
 
 /// The maximum number of clients that session affinity tracks for each endpoint. Further clients
 /// are served without affinity. A set of this size needs 8 MiB of kernel memory.
