@@ -36,15 +36,23 @@ pub(crate) fn copy_files_recursively(
     Err(io::Error::other(reason))
 }
 
+/// Says whether the holes in the copy of a file take disk space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Holes {
+    /// The holes stay holes, so the copy is small.
+    Keep,
+    /// Disk space is allocated for the whole copy, so that later writes cannot run out of space.
+    Allocate,
+}
+
 /// Copies a volume's image file, which may have holes (ranges that were never written). Only the
 /// ranges that contain data are copied, whereas `cp` would also copy reserved but unwritten ranges.
-/// If `reserve` is true, disk space is allocated for the whole new file, including its holes.
-pub(crate) fn copy_volume_image(from: &Path, to: &Path, reserve: bool) -> io::Result<()> {
+pub(crate) fn copy_volume_image(from: &Path, to: &Path, holes: Holes) -> io::Result<()> {
     let source = File::open(from)?;
     let mut copy = File::options().write(true).create_new(true).mode(0o600).open(to)?;
     let length = source.metadata()?.len();
     copy.set_len(length)?;
-    if reserve {
+    if holes == Holes::Allocate {
         match fallocate(&copy, FallocateFlags::empty(), 0, length) {
             Ok(()) | Err(Errno::OPNOTSUPP) => {}
             Err(error) => return Err(error.into()),
@@ -117,8 +125,8 @@ mod tests {
         for offset in [0, 9_000_000] {
             file.write_all_at(b"data", offset).unwrap();
         }
-        copy_volume_image(&image, &saved, false).unwrap();
-        copy_volume_image(&saved, &restored, true).unwrap();
+        copy_volume_image(&image, &saved, Holes::Keep).unwrap();
+        copy_volume_image(&saved, &restored, Holes::Allocate).unwrap();
         let disk_usage = |file: &Path| file.metadata().unwrap().blocks() * 512;
         assert!(disk_usage(&saved) < 8 << 20 && disk_usage(&restored) >= 32 << 20);
         assert!(fs::read(image).unwrap() == fs::read(restored).unwrap());

@@ -90,8 +90,11 @@ pub enum LabError {
         source: io::Error,
     },
     /// Parts of the lab could not be removed.
-    #[error("cannot remove the lab completely: {0}")]
-    Remains(String),
+    #[error("cannot remove the lab completely: {}", failures.join("; "))]
+    Remains {
+        /// One error message for each part that could not be removed.
+        failures: Vec<String>,
+    },
 }
 
 /// Converts an I/O error into a `LabError` that reads "cannot `what`".
@@ -153,7 +156,6 @@ impl Lab {
 
     /// Writes the plan to `lab.json`.
     pub fn save(&self) -> Result<(), LabError> {
-        self.remove_markers_of_new_machines()?;
         let text = serde_json::to_vec_pretty(&self.plan).map_err(io::Error::from);
         let file = self.plan.dir.join("lab.json");
         with_io_context(
@@ -391,8 +393,8 @@ impl Lab {
         with_io_context("write the lab's shared paths", lab_paths.save())
     }
 
-    /// Fails while nodes run that an earlier release has started. Such nodes ignore the list of
-    /// shared paths, so their pods still change the computer's files.
+    /// Fails while nodes run that Skiff 0.1.6 has started. Such nodes ignore the list of shared
+    /// paths, so their pods still change the computer's files.
     fn refuse_nodes_that_share_everything(&self) -> Result<(), LabError> {
         let ignores_list = |node: &&Machine| {
             self.pid(node).is_some_and(|pid| process::lacks_variable(pid, LAB_DIR_VARIABLE))
@@ -647,7 +649,7 @@ mod tests {
         assert_eq!(share(&["/b", "/a/"]).unwrap(), ["/a", "/b"].map(PathBuf::from));
         assert!(share(&["/a/../etc"]).is_err() && share(&["/a\n/"]).is_err());
 
-        // A lab of an earlier release has no list.
+        // A lab without the list shares everything.
         fs::remove_file(dir.path().join(skiff_util::files::lab_paths::SHARED_PATHS_FILE)).unwrap();
         assert_eq!(share(&[]).unwrap(), ["/"].map(PathBuf::from));
         assert_eq!(share(&["none", "/c"]).unwrap(), ["/c"].map(PathBuf::from));

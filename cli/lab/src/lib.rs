@@ -18,6 +18,7 @@
 //! - `private` closes the lab's files to other accounts.
 //! - `removal` removes a lab or one machine.
 //! - [`saved`] saves and restores the machines' data.
+//! - [`learn`] implements `skiff learn`, whose lessons run in a lab.
 //!
 //! Left out: any knowledge of Kubernetes. This crate only starts processes with command lines. The
 //! caller asks the API server whether a node is Ready.

@@ -353,7 +353,7 @@ mod tests {
         plan.docker_socket = "/run/{node}/docker.sock".into();
         assert_eq!(socket(&plan, "node-2"), Path::new("/run/node-2/docker.sock"));
 
-        // A plan that an older version of Skiff has saved lacks these two fields.
+        // A saved plan may lack these two fields.
         let mut old = serde_json::to_value(&plan).unwrap();
         old.as_object_mut().unwrap().retain(|key, _| key != "docker_socket" && key != "hollow");
         let old: Plan = serde_json::from_value(old).unwrap();

@@ -13,7 +13,7 @@ const ACTION: &str = "make the lab's files private";
 
 impl Lab {
     /// Closes all files of the lab. This includes the data of machines that are stopped, and of
-    /// machines that an earlier release still runs.
+    /// machines that still run Skiff 0.1.6.
     pub(crate) fn close_to_other_accounts(&self) -> Result<(), LabError> {
         for machine in &self.plan.machines {
             let data_dir = self.plan.data_dir(machine);

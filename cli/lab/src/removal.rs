@@ -30,6 +30,13 @@ pub(crate) const LAB_WIDE_FILES: [&str; 10] = [
 /// The maximum number of nodes that are stopped or cleaned in parallel.
 const MAX_PARALLEL_NODES: usize = 8;
 
+/// Says what happens to Skiff's container images when a node is cleaned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Images {
+    Keep,
+    Remove,
+}
+
 impl Lab {
     /// Removes everything that the lab created, and continues after failures. If something cannot
     /// be removed, the lab's directory is kept, so that the removal can be repeated.
@@ -38,7 +45,7 @@ impl Lab {
         if failures.is_empty() {
             failures = self.remove_files();
         }
-        if failures.is_empty() { Ok(()) } else { Err(LabError::Remains(failures.join("; "))) }
+        if failures.is_empty() { Ok(()) } else { Err(LabError::Remains { failures }) }
     }
 
     /// Removes a machine together with its containers and data. The last step removes the machine
@@ -50,7 +57,8 @@ impl Lab {
         // need seconds to build the images again.
         let docker = |node| self.plan.docker_socket(node);
         let is_shared = self.nodes().any(|node| node != machine && docker(node) == docker(machine));
-        self.remove_containers_and_mounts(machine, is_shared)?;
+        let images = if is_shared { Images::Keep } else { Images::Remove };
+        self.remove_containers_and_mounts(machine, images)?;
         with_io_context(
             format!("disconnect {}", machine.name),
             switch::remove_machine(&self.plan, machine),
@@ -78,10 +86,14 @@ impl Lab {
         // The nodes share Docker images, which can be removed only when no other node uses them any
         // more. So first remove the containers of all nodes in parallel, and keep the images. The
         // loop below then removes the images.
-        drop(self.map_nodes_in_parallel(|node| self.remove_containers_and_mounts(node, true)));
+        drop(
+            self.map_nodes_in_parallel(|node| {
+                self.remove_containers_and_mounts(node, Images::Keep)
+            }),
+        );
         for machine in self.plan.machines.iter().rev() {
             results.push(self.stop(machine));
-            results.push(self.remove_containers_and_mounts(machine, false));
+            results.push(self.remove_containers_and_mounts(machine, Images::Remove));
         }
         results.extend(
             ["dashboard", "front", outside::ROUTER_NAME].map(|name| self.stop_on_host(name)),
@@ -171,7 +183,7 @@ impl Lab {
     pub(crate) fn remove_containers_and_mounts(
         &self,
         machine: &Machine,
-        keep_images: bool,
+        images: Images,
     ) -> Result<(), LabError> {
         let leftovers = [netns::path(&machine.namespace), self.plan.data_dir(machine)];
         if !self.is_node(machine) || !leftovers.iter().any(|path| path.exists()) {
@@ -183,7 +195,7 @@ impl Lab {
         // the namespace again if it is missing.
         with_io_context(&what, netns::ensure(&machine.namespace))?;
         let mut command = self.command(machine, &self.program)?;
-        if keep_images {
+        if images == Images::Keep {
             command.args(["lab", "clean", &machine.name, "--dir"]).arg(&self.plan.dir);
         } else {
             command.args(["down", "--data-dir"]).arg(self.plan.data_dir(machine));

@@ -17,13 +17,13 @@ use std::time::SystemTime;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 use skiff_util::files::{Access, data_dir, remove_tree};
 
-use crate::copy::{copy_files_recursively, copy_volume_image, move_entries_into, sync_tree};
+use crate::copy::{Holes, copy_files_recursively, copy_volume_image, move_entries_into, sync_tree};
 use crate::lab::{
     Lab, LabError, RESET_MARKER_FILE, SAVED_STATES_DIR, SETTINGS_FILES, STATE_DIR_SUFFIX,
     refuse_with_reason, with_io_context,
 };
 use crate::plan::Plan;
-use crate::removal::remove_with_error_context;
+use crate::removal::{Images, remove_with_error_context};
 
 /// `skiff lab save` does not copy these paths in a machine's data directory, because they describe
 /// running pods and the kernel's state.
@@ -71,7 +71,7 @@ impl<'a> States<'a> {
     /// Finishes saving the lab. The temporary copy from [`States::stage`] is renamed, and becomes
     /// the saved state `name`. It replaces any older state with that name.
     pub fn commit(&self, name: &str) -> Result<(), LabError> {
-        check_name(name).or_else(|why| refuse_with_reason(format!("save {name:?}"), why))?;
+        with_io_context(format!("save {name:?}"), check_name(name).map_err(io::Error::other))?;
         let staging = self.state_dir(STAGING_NAME);
         let state = self.state_dir(name);
         let commit = || {
@@ -124,7 +124,7 @@ impl<'a> States<'a> {
                 lab.remove_guest_containers(machine)?;
             }
         }
-        lab.map_nodes_in_parallel(|node| lab.remove_containers_and_mounts(node, true))
+        lab.map_nodes_in_parallel(|node| lab.remove_containers_and_mounts(node, Images::Keep))
             .into_iter()
             .collect::<Result<(), _>>()?;
         for machine in &self.lab.plan.machines {
@@ -229,25 +229,28 @@ impl<'a> States<'a> {
         };
         let (images, others): (Vec<_>, Vec<_>) = files.iter().partition(is_image);
         let is_restoring = source != self.lab.plan.dir;
+        let holes = if is_restoring { Holes::Allocate } else { Holes::Keep };
         for image in images {
-            copy_volume_image(
-                image,
-                &into.join(image.file_name().unwrap_or_default()),
-                is_restoring,
-            )?;
+            copy_volume_image(image, &into.join(image.file_name().unwrap_or_default()), holes)?;
         }
         copy_files_recursively(&others, &into, self.lock)
     }
 }
 
-/// Validates the name of a saved state. Returns the name, or the rule that a name must follow.
-pub fn check_name(name: &str) -> Result<String, &'static str> {
+/// The name of a saved state is not allowed.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "a name has up to 100 letters, digits, `-`, `_` and `.`, and must start with a letter or digit"
+)]
+pub struct InvalidName;
+
+/// Validates the name of a saved state, and returns that name.
+pub fn check_name(name: &str) -> Result<String, InvalidName> {
     let is_plain = name.chars().all(|letter| letter.is_alphanumeric() || "-_.".contains(letter));
     if is_plain && name.starts_with(char::is_alphanumeric) && name.len() <= 100 {
         return Ok(name.to_owned());
     }
-    Err("a name has up to 100 letters, digits, `-`, `_` and `.`, and must start with a letter \
-         or digit")
+    Err(InvalidName)
 }
 
 /// Fails if a reset of the lab was interrupted, because the machines may then have data from

@@ -15,7 +15,7 @@ use skiff_util::files::{Access, remove_tree};
 
 use crate::lab::{Lab, LabError, refuse_with_reason, with_io_context};
 use crate::plan::{Machine, Role};
-use crate::removal::remove_with_error_context;
+use crate::removal::{Images, remove_with_error_context};
 use crate::switch;
 
 /// The content of the marker file while Skiff's process, containers or rules may still exist.
@@ -29,11 +29,10 @@ impl Lab {
         self.vacancy_marker(machine).exists()
     }
 
-    /// Whether a machine is vacant, but its clean-up has not finished. This includes a machine on
-    /// which Skiff runs, because an earlier release starts Skiff without reading the marker file.
+    /// Whether a machine is vacant, but its clean-up has not finished.
     pub fn is_partly_vacated(&self, machine: &Machine) -> bool {
         let marker = fs::read_to_string(self.vacancy_marker(machine));
-        marker.is_ok_and(|content| content != CLEAN || self.pid(machine).is_some())
+        marker.is_ok_and(|content| content != CLEAN)
     }
 
     /// The machines that the user has vacated.
@@ -120,24 +119,6 @@ impl Lab {
         self.ensure_outside(std::slice::from_ref(machine))
     }
 
-    /// Deletes the marker files of the machines that `lab.json` does not list yet. An earlier
-    /// release leaves the marker file behind when it removes a machine or a lab, and a new machine
-    /// with the same name must not be vacant.
-    pub(crate) fn remove_markers_of_new_machines(&self) -> Result<(), LabError> {
-        let known = match Self::open(&self.plan.dir, &self.program) {
-            Ok(lab) => lab.plan.machines,
-            Err(LabError::Missing(_)) => Vec::new(),
-            // Without a readable list of machines, any marker file may still be valid.
-            Err(_) => return Ok(()),
-        };
-        for machine in self.vacant_machines() {
-            if !known.iter().any(|other| other.name == machine.name) {
-                remove_with_error_context(&self.vacancy_marker(machine), remove_tree)?;
-            }
-        }
-        Ok(())
-    }
-
     pub(crate) fn vacancy_marker(&self, machine: &Machine) -> PathBuf {
         self.plan.dir.join(format!("{}.vacant", machine.name))
     }
@@ -151,8 +132,7 @@ impl Lab {
         self.stop(machine)?;
 
         // Keep Skiff's images, because other nodes use them, and this node needs them again later.
-        let keep_images = true;
-        self.remove_containers_and_mounts(machine, keep_images)?;
+        self.remove_containers_and_mounts(machine, Images::Keep)?;
         self.remove_guest_containers(machine)?;
         self.write_vacancy_marker(machine, CLEAN)
     }
@@ -191,22 +171,6 @@ mod tests {
 
         lab.write_vacancy_marker(master, CLEAN).unwrap();
         assert!(lab.is_vacant(master) && !lab.is_partly_vacated(master));
-    }
-
-    #[test]
-    fn a_new_machine_does_not_inherit_the_vacancy_of_a_removed_machine() {
-        let dir = tempfile::tempdir().unwrap();
-        for marker in ["master-1.vacant", "node-1.vacant"] {
-            fs::write(dir.path().join(marker), CLEAN).unwrap();
-        }
-        let mut lab = lab_with_masters(dir.path(), 1);
-        assert_eq!(lab.vacant_machines().count(), 0);
-
-        lab.write_vacancy_marker(lab.machine("master-1").unwrap(), CLEAN).unwrap();
-        lab.plan.add(Role::Node, 1).unwrap();
-        lab.save().unwrap();
-        let vacant = Vec::from_iter(lab.vacant_machines().map(|machine| machine.name.as_str()));
-        assert_eq!(vacant, ["master-1"]);
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //! one directory. The `runner` creates the lab in the same directory, and runs the lesson's
 //! scripts. The lessons' pods run `app` and `fetch` from the [`image`].
 //!
-//! This crate knows neither Kubernetes nor Docker. It runs `skiff lab` and `skiffctl`, as the
+//! This module knows neither Kubernetes nor Docker. It runs `skiff lab` and `skiffctl`, as the
 //! learner does.
 
 /// Prints a line to standard output. Commands of `skiff learn` in the line are completed, so that
