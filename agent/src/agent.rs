@@ -384,7 +384,6 @@ impl<'a> Agent<'a> {
             name: config.node_name.clone(),
             addresses: node.ips.clone(),
             cluster_dns: config.cluster_dns,
-            kernel_release: node.kernel_release().to_owned(),
             interface: network::interface_name,
         };
         let (policies, enforcing) =

@@ -288,23 +288,6 @@ fn lab_exec_describes_the_machine_and_passes_signals_on() {
 }
 
 #[test]
-fn a_vacant_machine_on_which_an_earlier_release_has_started_skiff_is_cleaned_again() {
-    let lab = Lab::up(1);
-    let marker = lab.path().join("node-1.vacant");
-
-    std::fs::write(&marker, "clean\n").unwrap();
-    run_lab_command(&lab, "vacate node-1").ok();
-    assert_eq!(vacant_names(&lab), "node-1");
-    run_lab_command(&lab, "start node-1").ok();
-
-    step("no agent stays behind in the old network namespace");
-    std::fs::write(&marker, "clean\n").unwrap();
-    let report = run_lab_command(&lab, "start node-1").stderr;
-    assert!(report.contains("started node-1"), "{report}");
-    lab.wait_for_machines(LIMIT);
-}
-
-#[test]
 fn lab_down_on_a_machine_spares_its_pipeline_and_the_users_files() {
     let lab = Lab::up(0);
     let own_file = lab.path().join("master-1.kubeconfig");

@@ -164,11 +164,6 @@ impl NodeAgent {
         machine::compute_allocatable(&self.capacity(), reserved, &thresholds.hard)
     }
 
-    /// The release of the kernel, such as `6.1.0-28-amd64`.
-    pub fn kernel_release(&self) -> &str {
-        &self.machine.kernel
-    }
-
     fn capacity(&self) -> BTreeMap<String, Quantity> {
         let mut resources =
             self.machine.capacity(self.config.max_pods, &self.config.extended_resources);

@@ -15,9 +15,8 @@ use std::{fs, io};
 
 use ipnet::IpNet;
 use nix::libc::{EEXIST, ENOENT, ESRCH};
-use rtnetlink::Handle;
 use rtnetlink::packet_route::route::{RouteScope, RouteType};
-use rtnetlink::packet_route::rule::RuleAction;
+use rtnetlink::{Handle, RuleMessageBuilder};
 use skiff_network_host::{nft, route};
 use skiff_util::ip::Family;
 use tokio::sync::OnceCell;
@@ -65,9 +64,7 @@ pub(crate) async fn observe_table_state() -> io::Result<TableState> {
     let listing = nft::observe(&["list", "chain", "inet", TABLE, "listeners"]).await;
     Ok(match listing.map_err(io::Error::other)? {
         None => TableState::Absent,
-        Some(chain) if nft::objects(&chain).any(|object| object["rule"].is_object()) => {
-            TableState::Capturing
-        }
+        Some(chain) if !chain.rules.is_empty() => TableState::Capturing,
         Some(_) => TableState::Draining,
     })
 }
@@ -152,7 +149,7 @@ async fn set_reply_routes(pod_addresses: &[IpAddr], desired: Presence) -> io::Re
     for pod_ip in pod_addresses {
         tokio::select! {
             result = set_reply_route(&handle, Family::of(*pod_ip), desired) => result?,
-            () = &mut connection => return Err(io::ErrorKind::BrokenPipe.into()),
+            _ = &mut connection => return Err(io::ErrorKind::BrokenPipe.into()),
         }
     }
     Ok(())
@@ -165,21 +162,24 @@ async fn set_reply_route(handle: &Handle, family: Family, desired: Presence) -> 
         .output_interface(LOOPBACK_INDEX)
         .table_id(ROUTING_ID.into())
         .build();
-    let rule = handle.rule().add().priority(ROUTING_ID.into()).fw_mark(REPLY_MARK);
-    let mut rule = rule.action(RuleAction::ToTable).table_id(ROUTING_ID.into());
-    rule.message_mut().header.family = route.header.address_family;
+    let mut rule = RuleMessageBuilder::<IpAddr>::new()
+        .priority(ROUTING_ID.into())
+        .fw_mark(REPLY_MARK)
+        .table_id(ROUTING_ID.into())
+        .build();
+    rule.header.family = route.header.address_family;
     if desired == Presence::Present {
         ignore_errno(EEXIST, handle.route().add(route).execute().await)?;
-        ignore_errno(EEXIST, rule.execute().await)
+        ignore_errno(EEXIST, handle.rule().add(rule).execute().await)
     } else {
-        ignore_errno(ENOENT, handle.rule().del(rule.message_mut().clone()).execute().await)?;
+        ignore_errno(ENOENT, handle.rule().del(rule).execute().await)?;
         ignore_errno(ESRCH, handle.route().del(route).execute().await)
     }
 }
 
 fn ignore_errno(errno: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> {
     match result {
-        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -errno => Ok(()),
+        Err(rtnetlink::Error::NetlinkError(error)) if error.code == -errno => Ok(()),
         other => other.map_err(|error| {
             io::Error::other(format!(
                 "cannot change the routing of replies to the mesh proxy: {error}"

@@ -133,8 +133,9 @@ mod tests {
                 .unwrap();
             let listing =
                 nft::observe(&["list", "table", "ip", TABLE_NAME]).await.unwrap().unwrap();
-            assert!(listing.to_string().contains(&IpAddr::from(server).to_string()), "{listing}");
-            listing["nftables"][1]["table"]["handle"].as_u64().unwrap()
+            let content = format!("{listing:?}");
+            assert!(content.contains(&IpAddr::from(server).to_string()), "{content}");
+            listing.table.handle.unwrap()
         };
         let test = move || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();

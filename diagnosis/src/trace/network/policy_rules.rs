@@ -1,5 +1,5 @@
 //! Decides for a trace whether the rules of NetworkPolicies match a port and a peer. It uses the
-//! crate `skiff_policy`, which also enforces the policies on the nodes.
+//! crate `skiff_network_policy`, which also enforces the policies on the nodes.
 //!
 //! A node knows all pods and namespaces when it decides. The user of a trace may see only one
 //! namespace, so a match has a third possible result here: unknown.
@@ -95,9 +95,10 @@ pub(super) fn has_policy_type(policy: &Object, direction: Direction) -> bool {
 pub(super) fn read_policy_rules<'a>(policy: &'a Object, direction: Direction) -> Vec<Rule<'a>> {
     let spec = &policy.spec;
     let list = if direction == Direction::Ingress { &spec.ingress } else { &spec.egress };
+    let peers_field = if direction == Direction::Ingress { "from" } else { "to" };
     let read = |rule: &'a Value| Rule {
         policy,
-        peers: direction.peers(rule),
+        peers: rule[peers_field].as_array().map(Vec::as_slice).unwrap_or_default(),
         ports: &rule["ports"],
         enforced: skiff_network_policy::Rule::read(rule, direction, &policy.metadata.namespace),
     };

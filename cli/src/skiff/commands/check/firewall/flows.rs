@@ -118,7 +118,7 @@ pub(super) fn plan_required_traffic(site: &MachineNetwork) -> Vec<RequiredTraffi
 /// interface. Returns `None` if this machine runs no pods.
 pub(super) fn pod_to_internet_packet(site: &MachineNetwork) -> Option<Packet> {
     let pod = (Some("skiff0"), made_up_address_in_same_subnet(site.cluster.primary().network(), 2));
-    let web = Packet::to_the_web(pod.1.is_ipv6()).destination;
+    let web = Packet::to_the_web(Family::of(pod.1)).destination;
     let uplink = site.addresses.first().filter(|_| site.may_be_node)?;
     Some(build_test_packet(pod, (Some(&uplink.0), web.ip()), web.port(), "tcp"))
 }
