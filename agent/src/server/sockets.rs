@@ -171,7 +171,7 @@ impl TcpListeners {
             self.tcp.insert(SocketAddr::new(ip.map_err(io::Error::other)?.to_canonical(), port));
             let mut attributes = NlasIterator::new(attributes).map_err(io::Error::other)?;
             if attributes
-                .any(|attribute| attribute.kind() == INET_DIAG_SKV6ONLY && attribute.value() == [1])
+                .any(|attribute| attribute.kind_bare() == INET_DIAG_SKV6ONLY && attribute.value() == [1])
             {
                 self.ipv6_only.insert(port);
             }

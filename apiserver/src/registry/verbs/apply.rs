@@ -34,7 +34,7 @@ pub(crate) struct ApplyConfiguration {
     stored: Value,
     types: FieldTypes,
     writer: FieldWriter,
-    force: bool,
+    on_conflict: OnConflict,
 }
 
 impl ObjectRegistry {
@@ -100,7 +100,7 @@ impl ObjectRegistry {
                 &config.stored,
                 config.types.object(),
                 &config.writer.as_ref(),
-                config.force,
+                config.on_conflict,
             )
             .map_err(|conflicts| managed::field_manager_conflict_error(&conflicts))?;
         normalize_merged_object(call, &mut object)?;
@@ -137,8 +137,9 @@ impl ApplyConfiguration {
         check_name_matches_path(call, &stored)?;
         set_namespace(call, &mut stored)?;
         call.stored.behaviour.restrict(&mut stored, object_part_written_by_request(call));
-        let force = call.options.force.unwrap_or(false);
-        Ok(Self { sent, stored, types, writer: FieldWriter::for_request(call), force })
+        let on_conflict =
+            if call.options.force == Some(true) { OnConflict::Force } else { OnConflict::Fail };
+        Ok(Self { sent, stored, types, writer: FieldWriter::for_request(call), on_conflict })
     }
 
     /// Parses a server-side apply to the `scale` subresource. The Scale in the body is turned into
@@ -182,8 +183,7 @@ impl ApplyConfiguration {
             managers.apply(&live, &self.stored, self.types.object(), &writer, on_conflict)
         };
         let by_kubectl = writer.manager == KUBECTL;
-        let on_conflict = if self.force { OnConflict::Force } else { OnConflict::Fail };
-        let applied = match apply(on_conflict) {
+        let applied = match apply(self.on_conflict) {
             Err(conflicts) if by_kubectl => {
                 let read = |applied| Self::read_last_applied(call, applied);
                 let remaining =
