@@ -129,7 +129,7 @@ async fn wait_for_first_match(session: &Session, args: &WaitArgs) -> anyhow::Res
     let targets = args.select.select_all_if_no_name_given().targets(session, &args.targets).await?;
     let paths = targets.iter().map(|target| args.select.list_path(&target.kind, &target.namespace));
     let mut waits: FuturesUnordered<_> = paths
-        .map(|path| watch_collection_until(session, path, false, |object| object.map(|_| ())))
+        .map(|path| watch_collection_until(session, path, |object| object.map(|_| ())))
         .collect();
     waits.try_next().await.map(drop)
 }
@@ -239,63 +239,40 @@ async fn wait_until_object_meets_condition(
             Err(error) => Some(Err(error)),
         }
     };
-    watch_object_until(
-        session,
-        &object.kind,
-        &object.namespace,
-        &object.name,
-        checks_once,
-        result_if_reached,
-    )
-    .await?
-    .transpose()
+    let result_if_done = |live_object: Option<&Value>| match result_if_reached(live_object) {
+        None if checks_once => Some(Ok(None)),
+        result => result.map(|reached| reached.map(Some)),
+    };
+    let AwaitedObject { kind, namespace, name, .. } = object;
+    let reached = watch_object_until(session, kind, namespace, name, result_if_done).await??;
+    if reached.is_none() {
+        paused::print_notice_once_if_cluster_paused(session).await;
+    }
+    Ok(reached)
 }
 
 /// Watches one object until `decide` returns a value, and returns that value. `decide` receives
 /// each state of the object, or `None` while the object does not exist.
-///
-/// If `checks_once` is set, only the current state is checked, so the result can be `None`.
 pub(crate) async fn watch_object_until<T>(
     session: &Session,
     kind: &Kind,
     namespace: &str,
     name: &str,
-    checks_once: bool,
     decide: impl FnMut(Option<&Value>) -> Option<T>,
-) -> anyhow::Result<Option<T>> {
+) -> anyhow::Result<T> {
     let field = percent_encode(&format!("metadata.name={name}"));
     let path = format!("{}?fieldSelector={field}", kind.path(Some(namespace)));
-    watch_collection_until(session, path, checks_once, decide).await
+    watch_collection_until(session, path, decide).await
 }
 
-/// Watches the collection at `path` until `decide` returns a value, and returns that value. If
-/// `checks_once` is set, only the current state is checked, so the result can be `None`.
+/// Lists and then watches the collection at `path` until `decide` returns a value, and returns that
+/// value. After the first list has succeeded, transient errors are retried, so the server may
+/// restart during the wait.
 async fn watch_collection_until<T>(
     session: &Session,
     path: String,
-    checks_once: bool,
     mut decide: impl FnMut(Option<&Value>) -> Option<T>,
-) -> anyhow::Result<Option<T>> {
-    let mut decided = None;
-    let mut is_done = |object: Option<&Value>| {
-        decided = decide(object);
-        decided.is_some()
-    };
-    list_and_watch(session, path, checks_once, &mut is_done).await?;
-    Ok(decided)
-}
-
-/// Lists and then watches the collection at `path` until `is_done` returns true. After the first
-/// list has succeeded, transient errors are retried, so the server may restart during the wait.
-///
-/// This is the non-generic part of [`watch_collection_until`], so that the loop is compiled only
-/// once.
-async fn list_and_watch(
-    session: &Session,
-    path: String,
-    checks_once: bool,
-    is_done: &mut dyn FnMut(Option<&Value>) -> bool,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<T> {
     let is_transient = |error: &anyhow::Error| {
         api_status_of(error).is_none_or(|status| matches!(status.code, 410 | 429 | 500..))
     };
@@ -310,28 +287,25 @@ async fn list_and_watch(
         };
         is_first = false;
         let version = list["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
-        if is_done(target::into_list_items(list).first()) {
-            return Ok(());
+        if let Some(decided) = decide(target::into_list_items(list).first()) {
+            return Ok(decided);
         }
         paused::print_notice_once_if_cluster_paused(session).await;
-        if checks_once {
-            return Ok(());
-        }
         let mut lines = match session.watch(&path, &version, "application/json").await {
             Err(error) if is_transient(&error) => continue,
             stream => stream?.lines(),
         };
         while let Ok(Some(line)) = lines.try_next().await {
             let Ok(event) = serde_json::from_str::<Value>(&line) else { break };
-            let done = match event["type"].as_str() {
-                Some("DELETED") => is_done(None),
+            let decided = match event["type"].as_str() {
+                Some("DELETED") => decide(None),
                 // The watch's revision is too old; list again.
                 Some("ERROR") => break,
-                Some("BOOKMARK") => false,
-                _ => is_done(Some(&event["object"])),
+                Some("BOOKMARK") => None,
+                _ => decide(Some(&event["object"])),
             };
-            if done {
-                return Ok(());
+            if let Some(decided) = decided {
+                return Ok(decided);
             }
         }
     }
@@ -349,8 +323,8 @@ pub(crate) async fn wait_for_first_pod(
     let owner = session.get(&kinds.find(kind)?.object_path(&session.namespace, name)).await?;
     let Some(selector) = target::selector_of(&owner) else { return Ok(()) };
     let path = kinds.find("pods")?.selector_path(&session.namespace, &selector);
-    let first_pod = watch_collection_until(session, path, false, |pod| pod.map(|_| ()));
-    tokio::time::timeout(limit, first_pod).await.unwrap_or(Ok(None)).map(drop)
+    let first_pod = watch_collection_until(session, path, |pod| pod.map(|_| ()));
+    tokio::time::timeout(limit, first_pod).await.unwrap_or(Ok(()))
 }
 
 /// Waits until an object is removed. If an object has the same name but not the given `uid`, it is
@@ -367,11 +341,11 @@ pub(crate) async fn wait_until_object_deleted(
         (Some(object), Some(uid)) => (object["metadata"]["uid"] != uid).then_some(()),
         _ => None,
     };
-    match watch_object_until(session, kind, namespace, name, false, gone).await {
+    match watch_object_until(session, kind, namespace, name, gone).await {
         // Fall back to polling if watching is not allowed, or if the resource no longer exists
         // because its CRD was deleted.
         Err(error) if is_forbidden_or_unsupported(&error) || is_not_found(&error) => {}
-        watched => return watched.map(drop),
+        watched => return watched,
     }
     loop {
         match session.get(&kind.object_path(namespace, name)).await {

@@ -6,10 +6,12 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use clap::Args;
+use k8s_openapi::api::core::v1::{EnvVar, Pod};
 use serde_json::{Map, Value, json};
 use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
+use skiff_api::pod::{is_terminal, phase};
 use skiff_api::untyped::Place as _;
 
 use super::expose::parse_key_values;
@@ -18,9 +20,11 @@ use crate::skiffctl::args::{DryRun, WriteObjectArgs};
 use crate::skiffctl::shared::backlog::OutputBacklog;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
+use crate::skiffctl::shared::duration;
+use crate::skiffctl::shared::streams::{self, Input, Notes};
 use crate::skiffctl::shared::target::FoundObject;
+use crate::skiffctl::shared::typed::{decode, items};
 use crate::skiffctl::shared::write::{self, ResultPrinter};
-use crate::skiffctl::shared::{duration, streams};
 use crate::skiffctl::troubleshooting::attach;
 
 /// The arguments of `skiffctl run`.
@@ -168,14 +172,13 @@ async fn attach_and_wait_for_exit(
     let kind = &pod.kind;
     let name = pod.name();
     let pod = wait_for_pod_start(session, kind, name, limit).await?;
-    let container = streams::choose_container(&pod, None, args.quiet)?;
-    let stdin = args.stdin;
-    let tty = args.tty;
-    let quiet = args.quiet;
+    let input = Input::from_flags(args.stdin, args.tty);
+    let notes = Notes::from_quiet_flag(args.quiet);
+    let container = streams::choose_container(&pod, None, notes)?;
     let backlog = &mut OutputBacklog::new(session, name, &container);
     // Ignore the exit code of the attach session. The code below chooses the command's exit code.
     let _: ExitCode =
-        attach::attach_or_print_log(session, backlog, &pod, &container, stdin, tty, quiet).await?;
+        attach::attach_or_print_log(session, backlog, &pod, &container, input, notes).await?;
     if args.restart == "Always" || args.leave_stdin_open {
         if !args.rm && !args.quiet {
             eprintln!(
@@ -185,17 +188,15 @@ async fn attach_and_wait_for_exit(
         }
         return Ok(ExitCode::SUCCESS);
     }
-    // The watch stops with `Some(code)` when the container exits, or with `None` if the pod is
-    // deleted first.
-    let ended = |pod: Option<&Value>| match pod {
-        Some(pod) => container_exit_code(pod, &container).map(Some),
-        None => Some(None),
+    let exit_code_if_ended = |object: Option<&Value>| {
+        let Some(object) = object else {
+            return Some(Err(anyhow!("pod {name} was deleted before its container exited")));
+        };
+        decode::<Pod>(object).map(|pod| container_exit_code(&pod, &container)).transpose()
     };
     let code =
-        wait::watch_object_until(session, kind, &session.namespace, name, false, ended).await?;
-    let code = code
-        .flatten()
-        .with_context(|| format!("pod {name} was deleted before its container exited"))?;
+        wait::watch_object_until(session, kind, &session.namespace, name, exit_code_if_ended)
+            .await??;
     // With a terminal, the session detaches when the input ends, so print the remaining output from
     // the log. Ignore errors, because the exit code is valid even if the log cannot be read.
     let _ = backlog.catch_up().await;
@@ -207,9 +208,10 @@ async fn attach_and_wait_for_exit(
 
 /// Returns the container's exit code, or `None` if the container has not exited. If the pod has
 /// failed, but the container reports no error code, returns 1.
-fn container_exit_code(pod: &Value, container: &str) -> Option<i64> {
-    let code = attach::container_state_of(pod, container)["terminated"]["exitCode"].as_i64();
-    if pod["status"]["phase"] == "Failed" {
+fn container_exit_code(pod: &Pod, container: &str) -> Option<i32> {
+    let state = attach::container_state_of(pod, container);
+    let code = state.and_then(|state| state.terminated.as_ref()).map(|ended| ended.exit_code);
+    if phase(pod) == "Failed" {
         return code.filter(|code| *code != 0).or(Some(1));
     }
     code
@@ -222,16 +224,17 @@ pub(crate) async fn wait_for_pod_start(
     kind: &Kind,
     name: &str,
     limit: Duration,
-) -> anyhow::Result<Value> {
-    let mut reported = Vec::new();
-    let result_if_started = |pod: Option<&Value>| {
-        let Some(pod) = pod else { return Some(Err(())) };
-        let status = &pod["status"];
-        if matches!(status["phase"].as_str(), Some("Running" | "Succeeded" | "Failed")) {
-            return Some(Ok(pod.clone()));
-        }
-        let waiting = &status["containerStatuses"][0]["state"]["waiting"];
-        let reason = waiting["message"].as_str().or(waiting["reason"].as_str()).unwrap_or_default();
+) -> anyhow::Result<Pod> {
+    let mut reported: Vec<String> = Vec::new();
+    let pod_if_started = |object: Option<&Value>| {
+        let Some(object) = object else {
+            return Some(Err(anyhow!("pod {name} was deleted before it started")));
+        };
+        let pod = match decode::<Pod>(object) {
+            Ok(pod) if phase(&pod) != "Running" && !is_terminal(&pod) => pod,
+            decoded => return Some(decoded),
+        };
+        let reason = reason_for_waiting(&pod).unwrap_or_default();
         let is_usual = reason.is_empty() || reason == "ContainerCreating";
         if !is_usual && !reported.iter().any(|known| known == reason) {
             eprintln!("waiting for pod {name}: {reason}");
@@ -239,18 +242,20 @@ pub(crate) async fn wait_for_pod_start(
         }
         None
     };
-    let watched =
-        wait::watch_object_until(session, kind, &session.namespace, name, false, result_if_started);
-    let pod = tokio::time::timeout(limit, watched).await.with_context(|| {
+    let watched = wait::watch_object_until(session, kind, &session.namespace, name, pod_if_started);
+    tokio::time::timeout(limit, watched).await.with_context(|| {
         format!(
             "timed out waiting for pod {name} to run; `skiffctl describe pod {name}` shows the \
              reason"
         )
-    })??;
-    match pod {
-        Some(Ok(pod)) => Ok(pod),
-        _ => bail!("pod {name} was deleted before it started"),
-    }
+    })??
+}
+
+/// Returns the message, or else the reason, with which the pod's first container waits.
+fn reason_for_waiting(pod: &Pod) -> Option<&str> {
+    let status = items(&pod.status.as_ref()?.container_statuses).first()?;
+    let waiting = status.state.as_ref()?.waiting.as_ref()?;
+    waiting.message.as_deref().or(waiting.reason.as_deref())
 }
 
 /// Applies the patch from `--overrides` to the generated pod.
@@ -290,7 +295,9 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
         None => Map::from_iter([("run".to_owned(), args.name.clone().into())]),
     };
     let mut container = json!({"name": args.name, "image": args.image});
-    set_env(&mut container, &args.env)?;
+    if let Some(env) = parse_env(&args.env)? {
+        container.put(&["env"], skiff_codec::encode(&env)?);
+    }
     if let Some(port) = args.port {
         container.put(&["ports"], json!([{"containerPort": port}]));
     }
@@ -322,18 +329,15 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
     }))
 }
 
-/// Replaces the container's environment variables with the given `NAME=VALUE` pairs. Does nothing
-/// if there are no pairs.
-pub(crate) fn set_env(container: &mut Value, pairs: &[String]) -> anyhow::Result<()> {
-    let env = pairs.iter().map(|pair| {
+/// Parses `NAME=VALUE` pairs into a container's environment variables. Returns `None` if there are
+/// no pairs.
+pub(crate) fn parse_env(pairs: &[String]) -> anyhow::Result<Option<Vec<EnvVar>>> {
+    let mut env = Vec::new();
+    for pair in pairs {
         let (name, value) = pair
             .split_once('=')
             .with_context(|| format!("{pair:?} is not in the form NAME=VALUE"))?;
-        Ok(json!({"name": name, "value": value}))
-    });
-    let env = env.collect::<anyhow::Result<Vec<Value>>>()?;
-    if !env.is_empty() {
-        container.put(&["env"], env);
+        env.push(EnvVar { name: name.to_owned(), value: Some(value.to_owned()), value_from: None });
     }
-    Ok(())
+    Ok((!env.is_empty()).then_some(env))
 }

@@ -81,7 +81,6 @@ pub(crate) async fn run(session: &Session, args: ScaleArgs) -> anyhow::Result<()
                 &workload.kind,
                 &workload.namespace,
                 workload.name(),
-                false,
                 check_scaled,
             );
             let timeout_message =

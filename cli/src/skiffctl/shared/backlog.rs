@@ -15,6 +15,13 @@ use super::connect::Session;
 use super::discover::percent_encode;
 use super::process::write_and_flush;
 
+/// One of the two streams to which a container writes.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum OutputStream {
+    Stdout,
+    Stderr,
+}
+
 /// The output that a container wrote before the client attached to it.
 pub(crate) struct OutputBacklog<'a> {
     session: &'a Session,
@@ -41,8 +48,8 @@ impl<'a> OutputBacklog<'a> {
     /// Prints the new part of the log, for each stream that the attach connection has not delivered
     /// yet.
     pub(crate) async fn catch_up(&mut self) -> anyhow::Result<()> {
-        self.print_missed_output(false, None).await?;
-        self.print_missed_output(true, None).await
+        self.print_missed_output(OutputStream::Stdout, None).await?;
+        self.print_missed_output(OutputStream::Stderr, None).await
     }
 
     /// Reads the container's log of standard output or standard error, and prints the part that was
@@ -53,19 +60,20 @@ impl<'a> OutputBacklog<'a> {
     /// appear twice.
     pub(crate) async fn print_missed_output(
         &mut self,
-        is_stderr: bool,
+        stream: OutputStream,
         live: Option<&[u8]>,
     ) -> anyhow::Result<()> {
-        let stream = usize::from(is_stderr);
-        let Some(printed) = self.printed_bytes[stream] else { return Ok(()) };
+        let is_stderr = stream == OutputStream::Stderr;
+        let index = usize::from(is_stderr);
+        let Some(printed) = self.printed_bytes[index] else { return Ok(()) };
         if live.is_some() {
-            self.printed_bytes[stream] = None;
+            self.printed_bytes[index] = None;
         }
         let log =
             self.fetch_log(if is_stderr { "&stream=Stderr" } else { "&stream=Stdout" }).await?;
         let unprinted = log.get(printed..).unwrap_or_default();
         let missed = live.map_or(unprinted, |live| output_logged_before_attach(unprinted, live));
-        self.printed_bytes[stream] = self.printed_bytes[stream].map(|_| printed + missed.len());
+        self.printed_bytes[index] = self.printed_bytes[index].map(|_| printed + missed.len());
         if !is_stderr {
             write_and_flush(&mut stdout(), missed).await?;
         } else if !missed.is_empty() && !self.fetch_log("&stream=Stdout").await?.starts_with(&log) {

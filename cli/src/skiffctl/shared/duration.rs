@@ -1,9 +1,11 @@
 //! Parses the durations in flags. It accepts kubectl's forms, such as `90s`, `5m`, `1h30m` and
-//! `1.5s`, and also days, such as `7d`.
+//! `1.5s`, and also days, such as `7d`. Also formats the ages of objects.
 
 use std::time::Duration;
 
 use anyhow::Context;
+use jiff::Timestamp;
+use skiff_api::table::human_duration;
 
 /// The timeout that is used when the user asks to wait without a limit. As in kubectl, it is one
 /// week.
@@ -25,6 +27,14 @@ pub(crate) fn parse_seconds(text: &str) -> anyhow::Result<u64> {
 /// 0, the command checks only once.
 pub(crate) fn parse_timeout(text: &str) -> anyhow::Result<Duration> {
     if text.starts_with('-') { Ok(FOREVER) } else { parse(text) }
+}
+
+/// Formats the time that has passed since `time`, such as `5m`.
+pub(crate) fn format_age(time: Option<Timestamp>) -> String {
+    match time {
+        Some(time) => human_duration(Timestamp::now().duration_since(time).as_secs()),
+        None => "<unknown>".into(),
+    }
 }
 
 #[cfg(test)]

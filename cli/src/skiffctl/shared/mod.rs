@@ -2,7 +2,8 @@
 //!
 //! 1. `kubeconfig` finds the cluster, and `connect` sends requests to it. `request` checks each
 //!    request before it is sent.
-//! 2. `discover` finds the resource types. `select`, `target` and `manifest` find the objects.
+//! 2. `discover` finds the resource types. `select`, `target` and `manifest` find the objects,
+//!    and `typed` decodes them.
 //! 3. `write` sends changes, `output` prints results, and `errors` formats failures.
 //! 4. `origin` adds the line of the manifest file to an error.
 
@@ -25,4 +26,5 @@ pub(crate) mod select;
 pub(crate) mod streams;
 pub(crate) mod tabs;
 pub(crate) mod target;
+pub(crate) mod typed;
 pub(crate) mod write;

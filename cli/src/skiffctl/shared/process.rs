@@ -14,12 +14,12 @@ use futures::{SinkExt, Stream, StreamExt};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use kube::api::{AttachParams, TerminalSize};
-use serde_json::Value;
+use kube::core::Status;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 
-use super::backlog::OutputBacklog;
+use super::backlog::{OutputBacklog, OutputStream};
 use super::connect::Session;
 use super::discover::percent_encode;
 
@@ -79,26 +79,16 @@ impl ContainerProcess {
 impl<S: AsyncRead + AsyncWrite + Unpin> ContainerProcess<S> {
     /// Forwards the standard streams until the process exits. Returns the `Status` object in which
     /// the server reports the result.
+    ///
+    /// If there is a `backlog`, its output is printed before the first bytes of each output stream.
     pub(crate) async fn run(
-        self,
-        stdin: impl AsyncRead + Unpin,
-        sizes: impl Stream<Item = TerminalSize>,
-        stdout: impl AsyncWrite + Unpin,
-        stderr: impl AsyncWrite + Unpin,
-    ) -> anyhow::Result<Value> {
-        self.forward_streams_with_earlier_output(None, stdin, sizes, stdout, stderr).await
-    }
-
-    /// Forwards the standard streams until the process exits, as [`Self::run`] does. Before the
-    /// first bytes of each output stream, it also prints the earlier output from `backlog`.
-    pub(crate) async fn forward_streams_with_earlier_output(
         self,
         mut backlog: Option<&mut OutputBacklog<'_>>,
         mut stdin: impl AsyncRead + Unpin,
         sizes: impl Stream<Item = TerminalSize>,
         mut stdout: impl AsyncWrite + Unpin,
         mut stderr: impl AsyncWrite + Unpin,
-    ) -> anyhow::Result<Value> {
+    ) -> anyhow::Result<Status> {
         let Self { socket, mut end_of_input } = self;
         let (mut sink, mut messages) = socket.split();
         let sending = async {
@@ -128,10 +118,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ContainerProcess<S> {
                 if let (Some(backlog), [channel @ (STDOUT | STDERR), _, ..]) =
                     (&mut backlog, &bytes[..])
                 {
+                    let stream = if *channel == STDERR {
+                        OutputStream::Stderr
+                    } else {
+                        OutputStream::Stdout
+                    };
                     // Ignore errors, because a user without permission to read logs may still
                     // attach.
-                    let _ =
-                        backlog.print_missed_output(*channel == STDERR, Some(&bytes[1..])).await;
+                    let _ = backlog.print_missed_output(stream, Some(&bytes[1..])).await;
                 }
                 match bytes.split_first() {
                     Some((_, [])) => {}
@@ -191,8 +185,13 @@ mod tests {
                 ContainerProcess { socket, end_of_input: Some(channel_message(CLOSE, &[STDIN])) };
             let input = vec![7_u8; 4 * CHUNK_SIZE];
             let mut output = Vec::<u8>::new();
-            let run =
-                process.run(&input[..], futures::stream::empty(), &mut output, tokio::io::sink());
+            let run = process.run(
+                None,
+                &input[..],
+                futures::stream::empty(),
+                &mut output,
+                tokio::io::sink(),
+            );
             let (status, ()) = tokio::join!(run, cat);
             assert_eq!(
                 status.err().map(|error| error.is::<ConnectionBroken>()),

@@ -3,6 +3,7 @@
 
 use anyhow::{Context, bail};
 use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::Value;
 use skiff_api::conditions;
 use skiff_api::untyped::{Place as _, text};
@@ -11,6 +12,7 @@ use super::connect::Session;
 use super::discover::{Kind, percent_encode};
 use super::request::check_name;
 use super::select::SelectArgs;
+use super::typed::items;
 
 /// A reference to one object of a resource type, or to all selected objects of that type if `name`
 /// is `None`.
@@ -271,30 +273,29 @@ pub(crate) fn into_list_items(list: Value) -> Vec<Value> {
 /// missing or empty.
 pub(crate) fn selector_of(object: &Value) -> Option<String> {
     let selector = &object["spec"]["selector"];
-    selector_text(selector).filter(|text| !text.is_empty())
+    // The selector of a Service or a ReplicationController is a plain map of labels.
+    let selector = match skiff_codec::decode(selector) {
+        Ok(labels) => LabelSelector { match_labels: Some(labels), match_expressions: None },
+        Err(_) => skiff_codec::decode(selector).ok()?,
+    };
+    Some(selector_text(&selector)).filter(|text| !text.is_empty())
 }
 
-/// Formats a label selector as text. Also accepts the plain map of labels that Services and
-/// ReplicationControllers use as their selector.
-pub(crate) fn selector_text(selector: &Value) -> Option<String> {
-    let fields = selector.as_object()?;
-    let structured = fields.contains_key("matchLabels") || fields.contains_key("matchExpressions");
-    let labels = if structured { fields.get("matchLabels") } else { Some(selector) };
-    let labels = labels.and_then(Value::as_object).into_iter().flatten();
-    let mut terms: Vec<String> =
-        labels.filter_map(|(key, value)| Some(format!("{key}={}", value.as_str()?))).collect();
-    for expression in selector["matchExpressions"].as_array().into_iter().flatten() {
-        let key = expression["key"].as_str()?;
-        let values = expression["values"].as_array().into_iter().flatten();
-        let values = values.filter_map(Value::as_str).collect::<Vec<_>>().join(",");
-        terms.push(match expression["operator"].as_str()? {
+/// Formats a label selector as text, such as `app=web,tier in (a,b)`.
+pub(crate) fn selector_text(selector: &LabelSelector) -> String {
+    let labels = selector.match_labels.iter().flatten();
+    let mut terms: Vec<String> = labels.map(|(key, value)| format!("{key}={value}")).collect();
+    for expression in items(&selector.match_expressions) {
+        let key = &expression.key;
+        let values = items(&expression.values).join(",");
+        terms.push(match expression.operator.as_str() {
             "In" => format!("{key} in ({values})"),
             "NotIn" => format!("{key} notin ({values})"),
-            "Exists" => key.to_owned(),
+            "Exists" => key.clone(),
             _ => format!("!{key}"),
         });
     }
-    Some(terms.join(","))
+    terms.join(",")
 }
 
 #[cfg(test)]

@@ -2,16 +2,17 @@
 
 use std::process::ExitCode;
 
-use anyhow::Context;
 use clap::Args;
-use serde_json::Value;
-use skiff_api::untyped::{items, text};
+use k8s_openapi::api::core::v1::{ContainerState, Pod};
+use skiff_api::pod::container_named;
 
 use crate::skiffctl::shared::backlog::OutputBacklog;
 use crate::skiffctl::shared::connect::Session;
+use crate::skiffctl::shared::errors;
 use crate::skiffctl::shared::process::ContainerProcess;
+use crate::skiffctl::shared::streams::{self, Input, Notes};
 use crate::skiffctl::shared::target::{self, PodPurpose};
-use crate::skiffctl::shared::{errors, streams};
+use crate::skiffctl::shared::typed::{decode, items, text};
 
 /// The arguments of `skiffctl attach`.
 #[derive(Debug, Args)]
@@ -33,14 +34,16 @@ pub(crate) struct AttachArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: AttachArgs) -> anyhow::Result<ExitCode> {
-    let pod = target::find_best_pod(session, &args.target, PodPurpose::Stream).await?;
-    let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
-    let container = streams::choose_container(&pod, args.container.as_deref(), args.quiet)?;
-    let has_tty = super::describe::find_container_spec(&pod, &container)["tty"] == true;
+    let pod: Pod =
+        decode(&target::find_best_pod(session, &args.target, PodPurpose::Stream).await?)?;
+    let notes = Notes::from_quiet_flag(args.quiet);
+    let container = streams::choose_container(&pod, args.container.as_deref(), notes)?;
+    let has_tty = container_named(&pod, &container).is_some_and(|spec| spec.tty == Some(true));
     if args.tty && !has_tty {
         eprintln!("Unable to use a TTY - container {container} did not allocate one");
     }
-    attach(session, None, name, &container, args.stdin, args.tty && has_tty, args.quiet).await
+    let input = Input::from_flags(args.stdin, args.tty && has_tty);
+    attach(session, None, text(&pod.metadata.name), &container, input, notes).await
 }
 
 /// Attaches to a running container.
@@ -49,19 +52,16 @@ async fn attach(
     backlog: Option<&mut OutputBacklog<'_>>,
     pod: &str,
     container: &str,
-    stdin: bool,
-    tty: bool,
-    quiet: bool,
+    input: Input,
+    notes: Notes,
 ) -> anyhow::Result<ExitCode> {
-    // Use a TTY only together with standard input. Otherwise the terminal would be in raw mode, and
-    // Ctrl-C would have no effect.
-    let tty = streams::should_use_tty(tty && stdin);
-    let params = streams::attach_params(container, stdin, tty);
+    let input = input.or_pipe_without_terminal();
+    let params = streams::attach_params(container, input);
     let process = ContainerProcess::open(session, &session.namespace, pod, &[], &params).await?;
-    if stdin && !quiet {
+    if input != Input::None && notes == Notes::Shown {
         eprintln!("If you don't see a command prompt, try pressing enter.");
     }
-    streams::forward_standard_streams(process, tty, backlog).await
+    streams::forward_standard_streams(process, input, backlog).await
 }
 
 /// Attaches to a container that was just started for this command, and shows its output from the
@@ -69,19 +69,18 @@ async fn attach(
 pub(crate) async fn attach_or_print_log(
     session: &Session,
     backlog: &mut OutputBacklog<'_>,
-    pod: &Value,
+    pod: &Pod,
     container: &str,
-    stdin: bool,
-    tty: bool,
-    quiet: bool,
+    input: Input,
+    notes: Notes,
 ) -> anyhow::Result<ExitCode> {
-    if container_state_of(pod, container)["terminated"].is_object() {
+    if container_state_of(pod, container).is_some_and(|state| state.terminated.is_some()) {
         return backlog.print_all().await.map(|()| ExitCode::SUCCESS);
     }
     // Ignore errors, because a user without permission to read logs may still attach.
     let _ = backlog.catch_up().await;
-    let name = text(&pod["metadata"]["name"]);
-    let attached = attach(session, Some(backlog), name, container, stdin, tty, quiet).await;
+    let name = text(&pod.metadata.name);
+    let attached = attach(session, Some(backlog), name, container, input, notes).await;
     let logged = backlog.catch_up().await;
     match attached {
         Err(error) if errors::api_status_of(&error).is_some() => logged.map(|()| ExitCode::SUCCESS),
@@ -89,10 +88,11 @@ pub(crate) async fn attach_or_print_log(
     }
 }
 
-/// Returns the `state` of a regular or ephemeral container, or null if the container has no status
+/// Returns the state of a regular or ephemeral container, or `None` if the container has no status
 /// yet.
-pub(crate) fn container_state_of<'a>(pod: &'a Value, container: &str) -> &'a Value {
-    let lists = ["containerStatuses", "ephemeralContainerStatuses"];
-    let mut all = lists.iter().flat_map(|list| items(&pod["status"][*list]));
-    all.find(|status| status["name"] == container).map_or(&Value::Null, |status| &status["state"])
+pub(crate) fn container_state_of<'a>(pod: &'a Pod, container: &str) -> Option<&'a ContainerState> {
+    let status = pod.status.as_ref()?;
+    let regular = items(&status.container_statuses);
+    let ephemeral = items(&status.ephemeral_container_statuses);
+    regular.iter().chain(ephemeral).find(|status| status.name == container)?.state.as_ref()
 }

@@ -5,12 +5,19 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use http::Method;
-use serde_json::{Value, json};
-use skiff_api::untyped::Place as _;
+use k8s_openapi::api::authentication::v1::SelfSubjectReview;
+use k8s_openapi::api::authorization::v1::{
+    NonResourceAttributes, ResourceAttributes, SelfSubjectAccessReview,
+    SelfSubjectAccessReviewSpec, SelfSubjectRulesReview, SelfSubjectRulesReviewSpec,
+};
+use k8s_openapi::api::rbac::v1::PolicyRule;
+use serde_json::json;
+use skiff_codec::encode;
 
-use super::describe::policy_rule_rows;
+use super::describe::{bracketed, policy_rule_rows};
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::output::{Format, align_columns, cell_text};
+use crate::skiffctl::shared::output::{Format, align_columns};
+use crate::skiffctl::shared::typed::{decode, non_empty};
 
 /// The arguments of `skiffctl auth`.
 #[derive(Debug, Args)]
@@ -59,23 +66,29 @@ pub(crate) async fn run(session: &Session, args: AuthArgs) -> anyhow::Result<Exi
                      an action, --subresource, -A or -q"
                 );
             }
-            print_permissions(session, no_headers).await.map(|()| ExitCode::SUCCESS)
+            let mut rows = fetch_permissions(session).await?;
+            if !no_headers {
+                let titles = ["Resources", "Non-Resource URLs", "Resource Names", "Verbs"];
+                rows.insert(0, titles.map(str::to_owned).to_vec());
+            }
+            print!("{}", align_columns(&rows));
+            Ok(ExitCode::SUCCESS)
         }
         AuthCommand::CanI { words, subresource, all_namespaces, quiet, .. } => {
             let namespace = if all_namespaces { "" } else { session.namespace.as_str() };
-            let attributes = access_review_spec(session, &words, subresource, namespace).await?;
-            let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview", "spec": attributes});
+            let spec = access_review_spec(session, &words, subresource, namespace).await?;
+            let review = encode(&SelfSubjectAccessReview { spec, ..Default::default() })?;
             let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
             let response = session.request_json(Method::POST, path, Some(&review)).await?;
-            let status = &response["status"];
-            let allowed = status["allowed"] == true;
+            let status = decode::<SelfSubjectAccessReview>(&response)?.status.unwrap_or_default();
             if !quiet {
-                let reason =
-                    status["reason"].as_str().filter(|reason| !allowed && !reason.is_empty());
-                let reason = reason.map_or(String::new(), |reason| format!(" - {reason}"));
-                println!("{}{reason}", if allowed { "yes" } else { "no" });
+                match non_empty(&status.reason) {
+                    _ if status.allowed => println!("yes"),
+                    Some(reason) => println!("no - {reason}"),
+                    None => println!("no"),
+                }
             }
-            Ok(if allowed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+            Ok(if status.allowed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
     }
 }
@@ -86,7 +99,7 @@ async fn access_review_spec(
     words: &[String],
     subresource: Option<String>,
     namespace: &str,
-) -> anyhow::Result<Value> {
+) -> anyhow::Result<SelfSubjectAccessReviewSpec> {
     let (verb, target, name) = match words {
         [verb, target] => (verb, target, ""),
         [verb, target, name] => (verb, target, name.as_str()),
@@ -96,73 +109,95 @@ async fn access_review_spec(
         if subresource.is_some() {
             bail!("--subresource cannot be used with the non-resource path {target}");
         }
-        return Ok(json!({"nonResourceAttributes": {"path": target, "verb": verb}}));
+        let attributes =
+            NonResourceAttributes { path: Some(target.clone()), verb: Some(verb.clone()) };
+        return Ok(SelfSubjectAccessReviewSpec {
+            non_resource_attributes: Some(attributes),
+            resource_attributes: None,
+        });
     }
     let (resource, after_slash) = target.split_once('/').unwrap_or((target, ""));
+    let mut attributes = ResourceAttributes {
+        verb: Some(verb.clone()),
+        resource: Some(resource.to_owned()),
+        subresource,
+        namespace: Some(namespace.to_owned()),
+        ..Default::default()
+    };
     if resource == "*" {
-        return Ok(json!({"resourceAttributes": {"verb": verb, "group": "*", "resource": "*",
-                "subresource": subresource.unwrap_or_default(), "namespace": namespace}}));
+        attributes.group = Some("*".into());
+    } else {
+        attributes.name = Some(name.to_owned());
+        resolve_resource_type(session, &mut attributes, after_slash).await?;
     }
-    let mut attributes = json!({"verb": verb, "resource": resource, "namespace": namespace});
-    let mut name = name.to_owned();
-    let mut subresource = subresource.unwrap_or_default();
-    match session.kinds().await?.find(resource) {
-        Ok(kind) => {
-            attributes.put(&["group"], kind.group.clone());
-            attributes.put(&["resource"], kind.plural.clone());
-            if !kind.namespaced {
-                attributes.put(&["namespace"], "");
-                if !namespace.is_empty() {
-                    warn(&format!("resource '{}' is not namespace scoped", kind.plural));
-                }
-            }
-            // The part after the slash is a subresource if the type has one of that name
-            // (`pods/log`). Otherwise it is an object's name (`pods/web-0`).
-            if kind.subresources.iter().any(|known| known == after_slash) {
-                subresource = after_slash.to_owned();
-            } else if !after_slash.is_empty() {
-                name = after_slash.to_owned();
-            }
+    Ok(SelfSubjectAccessReviewSpec {
+        resource_attributes: Some(attributes),
+        non_resource_attributes: None,
+    })
+}
+
+/// Replaces the resource type that the user wrote by the server's group and plural name.
+/// `after_slash` is the rest of an argument such as `pods/log`, and may be empty.
+async fn resolve_resource_type(
+    session: &Session,
+    attributes: &mut ResourceAttributes,
+    after_slash: &str,
+) -> anyhow::Result<()> {
+    let resource = attributes.resource.clone().unwrap_or_default();
+    let Ok(kind) = session.kinds().await?.find(&resource) else {
+        if resource != "users" && resource != "groups" {
+            warn(&format!("the server doesn't have a resource type '{resource}'"));
         }
-        Err(_) => {
-            if !["users", "groups"].contains(&resource) {
-                warn(&format!("the server doesn't have a resource type '{resource}'"));
-            }
-            name.push_str(after_slash);
+        attributes.name.get_or_insert_default().push_str(after_slash);
+        return Ok(());
+    };
+    attributes.group = Some(kind.group.clone());
+    attributes.resource = Some(kind.plural.clone());
+    if !kind.namespaced {
+        if non_empty(&attributes.namespace).is_some() {
+            warn(&format!("resource '{}' is not namespace scoped", kind.plural));
         }
+        attributes.namespace = None;
+    }
+    // The part after the slash is a subresource if the type has one of that name (`pods/log`).
+    // Otherwise it is an object's name (`pods/web-0`).
+    if kind.subresources.iter().any(|known| known == after_slash) {
+        attributes.subresource = Some(after_slash.to_owned());
+    } else if !after_slash.is_empty() {
+        attributes.name = Some(after_slash.to_owned());
     }
     // The Roles in a namespace also apply to the Namespace object itself, so check the action
     // within that namespace.
-    if attributes["resource"] == "namespaces" {
-        attributes.put(&["namespace"], name.clone());
+    if kind.plural == "namespaces" {
+        attributes.namespace = attributes.name.clone();
     }
-    attributes.put(&["name"], name);
-    attributes.put(&["subresource"], subresource);
-    Ok(json!({"resourceAttributes": attributes}))
+    Ok(())
 }
 
-async fn print_permissions(session: &Session, no_headers: bool) -> anyhow::Result<()> {
-    let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectRulesReview", "spec": {"namespace": session.namespace}});
+/// Returns a table row for each permission that the user has in the session's namespace.
+async fn fetch_permissions(session: &Session) -> anyhow::Result<Vec<Vec<String>>> {
+    let spec = SelfSubjectRulesReviewSpec { namespace: Some(session.namespace.clone()) };
+    let review = encode(&SelfSubjectRulesReview { spec, ..Default::default() })?;
     let path = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
-    let status =
-        session.request_json(Method::POST, path, Some(&review)).await?.place(&["status"]).take();
-    if status["incomplete"] == true {
+    let response = session.request_json(Method::POST, path, Some(&review)).await?;
+    let status = decode::<SelfSubjectRulesReview>(&response)?.status.unwrap_or_default();
+    if status.incomplete {
         warn("the list of permissions may be incomplete");
     }
-    let lists = [&status["resourceRules"], &status["nonResourceRules"]];
-    let all: Vec<Value> =
-        lists.into_iter().filter_map(Value::as_array).flatten().cloned().collect();
-    let mut rows = policy_rule_rows(&all);
-    if !no_headers {
-        rows.insert(
-            0,
-            ["Resources", "Non-Resource URLs", "Resource Names", "Verbs"]
-                .map(str::to_owned)
-                .to_vec(),
-        );
-    }
-    print!("{}", align_columns(&rows));
-    Ok(())
+    let resource_rules = status.resource_rules.into_iter().map(|rule| PolicyRule {
+        api_groups: rule.api_groups,
+        resources: rule.resources,
+        resource_names: rule.resource_names,
+        verbs: rule.verbs,
+        non_resource_urls: None,
+    });
+    let non_resource_rules = status.non_resource_rules.into_iter().map(|rule| PolicyRule {
+        non_resource_urls: rule.non_resource_urls,
+        verbs: rule.verbs,
+        ..Default::default()
+    });
+    let rules: Vec<PolicyRule> = resource_rules.chain(non_resource_rules).collect();
+    Ok(policy_rule_rows(&rules))
 }
 
 async fn whoami(session: &Session, output: Option<String>) -> anyhow::Result<()> {
@@ -172,23 +207,17 @@ async fn whoami(session: &Session, output: Option<String>) -> anyhow::Result<()>
     if let Some(output) = output {
         return Format::parse(&output)?.print(vec![(kind.clone(), response)], true);
     }
-    let user = response["status"]["userInfo"]
-        .as_object()
-        .context("the server's response contains no user information")?;
+    let status = decode::<SelfSubjectReview>(&response)?.status.unwrap_or_default();
+    let user = status.user_info.context("the server's response contains no user information")?;
     let mut rows = vec![["ATTRIBUTE", "VALUE"].map(str::to_owned).to_vec()];
-    let list = |value: &Value| {
-        let values = value.as_array().into_iter().flatten().map(cell_text).collect::<Vec<_>>();
-        format!("[{}]", values.join(" "))
-    };
-    for (title, field) in [("Username", "username"), ("UID", "uid"), ("Groups", "groups")] {
-        match user.get(field) {
-            Some(value @ Value::Array(_)) => rows.push(vec![title.into(), list(value)]),
-            Some(value) => rows.push(vec![title.into(), cell_text(value)]),
-            None => {}
+    let groups = user.groups.as_deref().map(bracketed);
+    for (title, value) in [("Username", user.username), ("UID", user.uid), ("Groups", groups)] {
+        if let Some(value) = value {
+            rows.push(vec![title.to_owned(), value]);
         }
     }
-    for (key, value) in user.get("extra").and_then(Value::as_object).into_iter().flatten() {
-        rows.push(vec![format!("Extra: {key}"), list(value)]);
+    for (key, values) in user.extra.unwrap_or_default() {
+        rows.push(vec![format!("Extra: {key}"), bracketed(&values)]);
     }
     print!("{}", align_columns(&rows));
     Ok(())

@@ -8,12 +8,14 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::Args;
+use k8s_openapi::api::core::v1::Pod;
 use tokio::fs::File;
 use tokio::io::{AsyncWrite, empty, sink};
 
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::process::{ConnectionBroken, ContainerProcess};
-use crate::skiffctl::shared::streams;
+use crate::skiffctl::shared::streams::{self, Input, Notes};
+use crate::skiffctl::shared::typed::decode;
 
 /// The arguments of `skiffctl cp`.
 #[derive(Debug, Args)]
@@ -34,8 +36,11 @@ pub(crate) struct CpArgs {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("tar in the container failed: {0}")]
-struct TarFailed(String);
+#[error("tar in the container failed: {stderr}")]
+struct TarFailed {
+    /// The command's standard error, or the server's message if the command has written none.
+    stderr: String,
+}
 
 /// The path of a file or directory in a pod's container. The user writes it as
 /// `[NAMESPACE/]POD:PATH`.
@@ -97,24 +102,24 @@ async fn run_in_container(
 ) -> anyhow::Result<()> {
     let namespace = remote.namespace.as_deref().unwrap_or(&session.namespace);
     let pods = session.kinds().await?.find("pods")?;
-    let pod = session.get(&pods.object_path(namespace, &remote.pod)).await?;
-    let container = streams::choose_container(&pod, args.container.as_deref(), false)?;
-    let params = streams::attach_params(&container, stdin.is_some(), false);
+    let pod: Pod = decode(&session.get(&pods.object_path(namespace, &remote.pod)).await?)?;
+    let container = streams::choose_container(&pod, args.container.as_deref(), Notes::Shown)?;
+    let input = if stdin.is_some() { Input::Pipe } else { Input::None };
+    let params = streams::attach_params(&container, input);
     let process = ContainerProcess::open(session, namespace, &remote.pod, words, &params).await?;
     let sizes = futures::stream::empty();
     let mut stderr = Vec::new();
     let status = match stdin {
-        Some(stdin) => process.run(stdin, sizes, stdout, &mut stderr).await?,
-        None => process.run(empty(), sizes, stdout, &mut stderr).await?,
+        Some(stdin) => process.run(None, stdin, sizes, stdout, &mut stderr).await?,
+        None => process.run(None, empty(), sizes, stdout, &mut stderr).await?,
     };
-    if status["status"] == "Success" {
+    if status.is_success() {
         return Ok(());
     }
     let stderr = String::from_utf8_lossy(&stderr);
     let stderr = stderr.trim();
-    let stderr =
-        if stderr.is_empty() { status["message"].as_str().unwrap_or_default() } else { stderr };
-    bail!(TarFailed(stderr.to_owned()))
+    let stderr = if stderr.is_empty() { status.message.as_str() } else { stderr };
+    bail!(TarFailed { stderr: stderr.to_owned() })
 }
 
 fn pipe_end_as_async_file(end: impl Into<OwnedFd>) -> File {

@@ -4,14 +4,19 @@ use anyhow::{Context, bail};
 use clap::Args;
 use futures::{AsyncBufReadExt, TryStreamExt};
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Event;
+use kube::core::Status;
+use serde::Deserialize;
 use serde_json::Value;
-use skiff_api::table::human_duration;
-use skiff_api::untyped::{Place as _, text};
+use skiff_api::meta;
+use skiff_api::untyped::Place as _;
 
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::percent_encode;
-use crate::skiffctl::shared::output::{self, Format, cell_text};
+use crate::skiffctl::shared::duration::format_age;
+use crate::skiffctl::shared::output::{self, Format};
 use crate::skiffctl::shared::target;
+use crate::skiffctl::shared::typed::{decode_or_warn, text};
 
 /// The arguments of `skiffctl events`.
 #[derive(Debug, Args)]
@@ -36,6 +41,16 @@ pub(crate) struct EventsArgs {
     output: Option<String>,
 }
 
+/// One line in the response to a watch.
+#[derive(Deserialize)]
+struct Change {
+    /// The type of the change, such as `ADDED`.
+    #[serde(rename = "type")]
+    change_type: String,
+    /// The changed Event, or a `Status` if the type is `ERROR`.
+    object: Value,
+}
+
 pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<()> {
     let kind = session.kinds().await?.find("events.v1")?;
     let namespace = (!args.all_namespaces).then_some(session.namespace.as_str());
@@ -53,23 +68,28 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
             bail!("valid --types are Normal or Warning");
         }
     }
-    let is_wanted = |event: &Value| {
-        let kind = text(&event["type"]);
+    let is_wanted = |event: &Event| {
+        let kind = text(&event.type_);
         args.types.is_empty() || args.types.iter().any(|wanted| wanted.eq_ignore_ascii_case(kind))
     };
+    let decode_if_wanted = |object: &Value| decode_or_warn::<Event>(object).filter(is_wanted);
     let list = session.get(&path).await?;
-    let version = text(&list["metadata"]["resourceVersion"]).to_owned();
-    let mut events = target::into_list_items(list);
-    events.retain(&is_wanted);
-    events.sort_by_key(last_seen);
+    let version = meta::resource_version(&list).to_owned();
+    // Each Event keeps its JSON, because `--output` must show the fields as the server sent them.
+    let mut events: Vec<(Event, Value)> = target::into_list_items(list)
+        .into_iter()
+        .filter_map(|object| Some((decode_if_wanted(&object)?, object)))
+        .collect();
+    events.sort_by_key(|(event, _)| last_seen(event));
+    let (events, mut objects): (Vec<Event>, Vec<Value>) = events.into_iter().unzip();
     let format = args.output.as_deref().map(Format::parse).transpose()?;
     if let Some(format) = &format {
-        for event in &mut events {
-            event.put(&["apiVersion"], "v1");
-            event.put(&["kind"], "Event");
+        for object in &mut objects {
+            object.put(&["apiVersion"], "v1");
+            object.put(&["kind"], "Event");
         }
-        let events = events.into_iter().map(|event| (kind.clone(), event)).collect();
-        format.print(events, false)?;
+        let objects = objects.into_iter().map(|object| (kind.clone(), object)).collect();
+        format.print(objects, false)?;
     } else if events.is_empty() && !args.watch {
         match namespace {
             Some(namespace) => eprintln!("No events found in {namespace} namespace."),
@@ -83,77 +103,71 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
     }
     let mut lines = session.watch(&path, &version, "application/json").await?.lines();
     while let Some(line) = lines.try_next().await? {
-        let change: Value = serde_json::from_str(&line)?;
-        let event = &change["object"];
-        match change["type"].as_str() {
-            Some("ERROR") => bail!(
-                "the watch for new events failed: {}",
-                cell_text(&change["object"]["message"])
-            ),
-            Some("ADDED" | "MODIFIED") if is_wanted(event) => match &format {
-                Some(format) => format.print(vec![(kind.clone(), event.clone())], true)?,
-                None => {
-                    print!("{}", output::align_columns(&[event_row(event, args.all_namespaces)]))
-                }
-            },
-            _ => {}
+        let Change { change_type, object } = serde_json::from_str(&line)?;
+        match change_type.as_str() {
+            "ADDED" | "MODIFIED" => {}
+            "ERROR" => {
+                let status: Status = serde_json::from_value(object)?;
+                bail!("the watch for new events failed: {}", status.message);
+            }
+            _ => continue,
+        }
+        let Some(event) = decode_if_wanted(&object) else { continue };
+        match &format {
+            Some(format) => format.print(vec![(kind.clone(), object)], true)?,
+            None => print!("{}", output::align_columns(&[event_row(&args, &event)])),
         }
     }
     Ok(())
 }
 
-fn print_table(args: &EventsArgs, events: &[Value]) {
+fn print_table(args: &EventsArgs, events: &[Event]) {
     let mut rows = Vec::new();
     if !args.no_headers {
         let names = ["NAMESPACE", "LAST SEEN", "TYPE", "REASON", "OBJECT", "MESSAGE"];
         rows.push(names.map(str::to_owned)[usize::from(!args.all_namespaces)..].to_vec());
     }
-    rows.extend(events.iter().map(|event| event_row(event, args.all_namespaces)));
+    rows.extend(events.iter().map(|event| event_row(args, event)));
     print!("{}", output::align_columns(&rows));
 }
 
-fn event_row(event: &Value, with_namespace: bool) -> Vec<String> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let about = &event["involvedObject"];
-    let object = format!("{}/{}", text(&about["kind"]), text(&about["name"]));
-    let mut row =
-        if with_namespace { vec![text(&event["metadata"]["namespace"])] } else { Vec::new() };
-    let message = text(&event["message"]).trim().replace('\n', " ");
+fn event_row(args: &EventsArgs, event: &Event) -> Vec<String> {
+    let mut row = Vec::new();
+    if args.all_namespaces {
+        row.push(text(&event.metadata.namespace).to_owned());
+    }
+    let about = &event.involved_object;
     row.extend([
         format_event_age(event),
-        text(&event["type"]),
-        text(&event["reason"]),
-        object,
-        message,
+        text(&event.type_).to_owned(),
+        text(&event.reason).to_owned(),
+        format!("{}/{}", text(&about.kind), text(&about.name)),
+        text(&event.message).trim().replace('\n', " "),
     ]);
     row
 }
 
 /// Formats the time since an Event last occurred. If the Event was repeated, adds how often and
 /// over which period, as in `2m (x5 over 10m)`.
-fn format_event_age(event: &Value) -> String {
-    let since = |time: Option<Timestamp>| {
-        time.map_or("<unknown>".into(), |time| {
-            human_duration(Timestamp::now().duration_since(time).as_secs())
-        })
-    };
-    let count = event["series"]["count"].as_i64().or(event["count"].as_i64()).unwrap_or(1);
-    let last = since(last_seen(event));
-    if count > 1 {
-        let first = [&event["firstTimestamp"], &event["eventTime"]];
-        let first = first.into_iter().find_map(|time| time.as_str()?.parse().ok());
-        return format!("{last} (x{count} over {})", since(first));
+fn format_event_age(event: &Event) -> String {
+    let count = event.series.as_ref().and_then(|series| series.count).or(event.count).unwrap_or(1);
+    let last = format_age(last_seen(event));
+    if count <= 1 {
+        return last;
     }
-    last
+    let first_timestamp = event.first_timestamp.as_ref().map(|time| time.0);
+    let event_time = event.event_time.as_ref().map(|time| time.0);
+    format!("{last} (x{count} over {})", format_age(first_timestamp.or(event_time)))
 }
 
 /// Returns the time at which an Event last occurred.
-pub(crate) fn last_seen(event: &Value) -> Option<Timestamp> {
+pub(super) fn last_seen(event: &Event) -> Option<Timestamp> {
+    let last_observed = event.series.as_ref().and_then(|series| series.last_observed_time.as_ref());
     let times = [
-        &event["series"]["lastObservedTime"],
-        &event["lastTimestamp"],
-        &event["eventTime"],
-        &event["firstTimestamp"],
+        last_observed.map(|time| time.0),
+        event.last_timestamp.as_ref().map(|time| time.0),
+        event.event_time.as_ref().map(|time| time.0),
+        event.first_timestamp.as_ref().map(|time| time.0),
     ];
-    times.into_iter().find_map(|time| time.as_str()?.parse().ok())
+    times.into_iter().flatten().next()
 }

@@ -2,14 +2,16 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use clap::Args;
-use skiff_api::pod::is_terminal_phase;
+use k8s_openapi::api::core::v1::Pod;
+use skiff_api::pod::{is_terminal, phase};
 
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::process::ContainerProcess;
-use crate::skiffctl::shared::streams;
+use crate::skiffctl::shared::streams::{self, Input, Notes};
 use crate::skiffctl::shared::target::{self, PodPurpose};
+use crate::skiffctl::shared::typed::{decode, text};
 
 /// The arguments of `skiffctl exec`.
 #[derive(Debug, Args)]
@@ -34,16 +36,18 @@ pub(crate) struct ExecArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<ExitCode> {
-    let pod = target::find_best_pod(session, &args.target, PodPurpose::Stream).await?;
-    let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
-    if let Some(phase) = pod["status"]["phase"].as_str().filter(|phase| is_terminal_phase(phase)) {
-        bail!("cannot exec into a container in a completed pod; current phase is {phase}");
+    let pod: Pod =
+        decode(&target::find_best_pod(session, &args.target, PodPurpose::Stream).await?)?;
+    let name = text(&pod.metadata.name);
+    if is_terminal(&pod) {
+        bail!("cannot exec into a container in a completed pod; current phase is {}", phase(&pod));
     }
-    let container = streams::choose_container(&pod, args.container.as_deref(), args.quiet)?;
-    let tty = streams::should_use_tty(args.tty && args.stdin);
-    let params = streams::attach_params(&container, args.stdin, tty);
+    let notes = Notes::from_quiet_flag(args.quiet);
+    let container = streams::choose_container(&pod, args.container.as_deref(), notes)?;
+    let input = Input::from_flags(args.stdin, args.tty).or_pipe_without_terminal();
+    let params = streams::attach_params(&container, input);
     let command: Vec<&str> = args.command.iter().map(String::as_str).collect();
     let process =
         ContainerProcess::open(session, &session.namespace, name, &command, &params).await?;
-    streams::forward_standard_streams(process, tty, None).await
+    streams::forward_standard_streams(process, input, None).await
 }

@@ -1,17 +1,20 @@
 //! `logs`: prints the output of containers.
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use clap::Args;
 use futures::{AsyncBufReadExt, AsyncReadExt};
-use serde_json::Value;
+use k8s_openapi::api::core::v1::Pod;
+use skiff_api::pod::all_containers;
 
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::{Kind, percent_encode};
+use crate::skiffctl::shared::duration;
 use crate::skiffctl::shared::errors::{self, Failures};
 use crate::skiffctl::shared::select::Selector;
+use crate::skiffctl::shared::streams::{self, Notes};
 use crate::skiffctl::shared::target::{self, PodPurpose};
-use crate::skiffctl::shared::{duration, streams};
+use crate::skiffctl::shared::typed::{decode, text};
 
 /// The arguments of `skiffctl logs`.
 #[derive(Debug, Args)]
@@ -96,8 +99,9 @@ pub(crate) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()>
     };
     let mut sources = Vec::new();
     for pod in &pods {
-        for container in selected_containers(&args, pod)? {
-            sources.push((pod_name(pod)?, container));
+        let pod: Pod = decode(pod)?;
+        for container in selected_containers(&args, &pod)? {
+            sources.push((text(&pod.metadata.name).to_owned(), container));
         }
     }
     let show = async |(pod, container): &(String, String)| {
@@ -131,21 +135,13 @@ pub(crate) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()>
     failures.into_result()
 }
 
-fn pod_name(pod: &Value) -> anyhow::Result<String> {
-    Ok(pod["metadata"]["name"].as_str().context("the pod has no name")?.to_owned())
-}
-
 /// Returns the names of the pod's containers whose logs are to be printed.
-fn selected_containers(args: &LogsArgs, pod: &Value) -> anyhow::Result<Vec<String>> {
+fn selected_containers(args: &LogsArgs, pod: &Pod) -> anyhow::Result<Vec<String>> {
     if args.all_containers {
-        let lists = ["initContainers", "containers", "ephemeralContainers"];
-        let named = lists.into_iter().filter_map(|list| pod["spec"][list].as_array()).flatten();
-        return Ok(named
-            .filter_map(|container| container["name"].as_str().map(str::to_owned))
-            .collect());
+        return Ok(all_containers(pod).iter().map(|container| container.name.clone()).collect());
     }
     let wanted = args.container.as_deref().or(args.container_word.as_deref());
-    Ok(vec![streams::choose_container(pod, wanted, false)?])
+    Ok(vec![streams::choose_container(pod, wanted, Notes::Shown)?])
 }
 
 async fn print_container_log(

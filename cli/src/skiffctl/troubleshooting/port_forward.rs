@@ -3,12 +3,14 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use futures::FutureExt;
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{Pod, Service, ServicePort};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::net::TcpListener;
 
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::target::{self, PodPurpose};
+use crate::skiffctl::shared::typed::{self, decode, items};
 use crate::skiffctl::shared::{duration, pod_port, streams};
 
 /// The arguments of `skiffctl port-forward`.
@@ -37,20 +39,19 @@ pub(crate) struct PortMapping {
 pub(crate) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Result<()> {
     wait::wait_for_first_pod(session, &args.target, duration::parse(&args.pod_running_timeout)?)
         .await?;
-    let pod = target::find_best_pod(session, &args.target, PodPurpose::Stream).await?;
-    let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
-    if pod["status"]["phase"] != "Running" {
-        bail!(
-            "unable to forward port because pod is not running. Current status={}",
-            pod["status"]["phase"].as_str().unwrap_or("unknown")
-        );
+    let pod: Pod =
+        decode(&target::find_best_pod(session, &args.target, PodPurpose::Stream).await?)?;
+    let name = typed::text(&pod.metadata.name);
+    let phase = skiff_api::pod::phase(&pod);
+    if phase != "Running" {
+        bail!("unable to forward port because pod is not running. Current status={phase}");
     }
-    let service = match args.target.split_once('/') {
+    let service: Option<Service> = match args.target.split_once('/') {
         Some((word, service)) => {
             let kind = session.kinds().await?.find(word)?;
             let is_service = kind.plural_with_group() == "services";
             let path = kind.object_path(&session.namespace, service);
-            if is_service { Some(session.get(&path).await?) } else { None }
+            if is_service { Some(decode(&session.get(&path).await?)?) } else { None }
         }
         None => None,
     };
@@ -83,7 +84,7 @@ pub(crate) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Res
         pods,
         &session.namespace,
         name,
-        pod["metadata"]["uid"].as_str(),
+        pod.metadata.uid.as_deref(),
     );
     let served: anyhow::Result<Vec<()>> = tokio::select! {
         served = futures::future::try_join_all(accepting) => served,
@@ -131,34 +132,27 @@ async fn listen_on_addresses(
 /// to its target port.
 pub(crate) fn plan_forward(
     text: &str,
-    service: Option<&Value>,
-    pod: &Value,
+    service: Option<&Service>,
+    pod: &Pod,
 ) -> anyhow::Result<PortMapping> {
     let (local, remote) = match text.split_once(':') {
         Some((local, remote)) => (Some(local), remote),
         None => (None, text),
     };
-    let mut target_port = Value::from(remote);
+    let mut target_port = IntOrString::String(remote.to_owned());
     let mut number = remote.parse::<u16>().ok();
     if let Some(service) = service {
-        let ports = service["spec"]["ports"].as_array().map_or(&[][..], Vec::as_slice);
-        let service_port = ports
-            .iter()
-            .find(|port| port["name"] == remote || port["port"].as_u64() == number.map(u64::from));
-        let name = &service["metadata"]["name"];
-        let service_port = service_port
-            .with_context(|| format!("Service {name} does not have a service port {remote}"))?;
-        number = number.or(service_port["port"].as_u64().and_then(|port| port.try_into().ok()));
-        target_port = match &service_port["targetPort"] {
-            Value::Null => service_port["port"].clone(),
-            target => target.clone(),
-        };
+        let service_port = find_service_port(service, remote)?;
+        number = number.or(u16::try_from(service_port.port).ok());
+        target_port =
+            service_port.target_port.clone().unwrap_or(IntOrString::Int(service_port.port));
     }
-    let remote =
-        match target_port.as_u64().or(target_port.as_str().and_then(|text| text.parse().ok())) {
-            Some(port) => u16::try_from(port).ok(),
-            None => find_named_container_port(pod, target_port.as_str().unwrap_or_default()),
-        };
+    let remote = match target_port {
+        IntOrString::Int(port) => u16::try_from(port).ok(),
+        IntOrString::String(port) => {
+            port.parse::<u16>().ok().or_else(|| find_named_container_port(pod, &port))
+        }
+    };
     let remote = remote.filter(|port| *port > 0);
     let remote = remote.with_context(|| {
         format!(
@@ -176,11 +170,21 @@ pub(crate) fn plan_forward(
     Ok(PortMapping { local, remote })
 }
 
-fn find_named_container_port(pod: &Value, name: &str) -> Option<u16> {
-    let lists = ["containers", "initContainers"];
-    let containers = lists.iter().filter_map(|list| pod["spec"][*list].as_array()).flatten();
-    let mut ports = containers.filter_map(|container| container["ports"].as_array()).flatten();
-    ports.find(|port| port["name"] == name)?["containerPort"].as_u64()?.try_into().ok()
+/// Finds a port of a Service by its name or its number.
+fn find_service_port<'a>(service: &'a Service, wanted: &str) -> anyhow::Result<&'a ServicePort> {
+    let number = wanted.parse::<u16>().ok().map(i32::from);
+    let mut ports = service.spec.iter().flat_map(|spec| items(&spec.ports));
+    let port = ports.find(|port| port.name.as_deref() == Some(wanted) || Some(port.port) == number);
+    let name = typed::text(&service.metadata.name);
+    port.with_context(|| format!("Service {name:?} does not have a service port {wanted}"))
+}
+
+fn find_named_container_port(pod: &Pod, name: &str) -> Option<u16> {
+    let spec = skiff_api::pod::spec(pod);
+    let containers = spec.containers.iter().chain(items(&spec.init_containers));
+    let mut ports = containers.flat_map(|container| items(&container.ports));
+    let port = ports.find(|port| port.name.as_deref() == Some(name))?;
+    u16::try_from(port.container_port).ok()
 }
 
 #[cfg(test)]
@@ -195,7 +199,9 @@ mod tests {
             json!({"spec": {"containers": [{"ports": [{"name": "http", "containerPort": 8080}]}]}});
         let service = json!({"metadata": {"name": "s"}, "spec": {"ports": [
             {"name": "web", "port": 80, "targetPort": "http"}, {"name": "raw", "port": 81}]}});
-        let plan = |text: &str, service: Option<&Value>| {
+        let pod: Pod = decode(&pod).unwrap();
+        let service: Service = decode(&service).unwrap();
+        let plan = |text: &str, service: Option<&Service>| {
             plan_forward(text, service, &pod).ok().map(|forward| (forward.local, forward.remote))
         };
         let cases = [

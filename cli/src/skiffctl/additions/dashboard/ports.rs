@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use futures::FutureExt;
-use serde_json::Value;
-use skiff_api::{conditions, meta};
+use k8s_openapi::api::core::v1::{Pod, Service};
+use skiff_api::pod::{is_deleting, is_ready};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
 
 use crate::skiffctl::shared::connect::{Session, warn};
+use crate::skiffctl::shared::typed::{decode, decode_or_warn, text};
 use crate::skiffctl::shared::{pod_port, streams, target};
 use crate::skiffctl::troubleshooting::port_forward;
 
@@ -108,14 +109,15 @@ impl ServiceBackend {
     async fn pick_ready_pod(&self, connection_number: usize) -> anyhow::Result<(String, u16)> {
         let Self { session, service: name, port } = self;
         let path = session.kinds().await?.find("services")?.object_path(&session.namespace, name);
-        let service = session.get(&path).await?;
-        let mut pods = target::find_pods(session, &format!("service/{name}")).await?;
+        let service: Service = decode(&session.get(&path).await?)?;
+        let pods = target::find_pods(session, &format!("service/{name}")).await?;
+        let mut pods: Vec<Pod> = pods.iter().filter_map(decode_or_warn).collect();
         pods.retain(is_serving);
         let pod = (pods.get(connection_number % pods.len().max(1))).with_context(|| {
             format!("Service {name} has no ready pod; the Service's trace shows why")
         })?;
         let forward = port_forward::plan_forward(&port.to_string(), Some(&service), pod)?;
-        Ok((meta::name(pod).to_owned(), forward.remote))
+        Ok((text(&pod.metadata.name).to_owned(), forward.remote))
     }
 }
 
@@ -130,9 +132,8 @@ async fn is_refused(socket: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>
     }
 }
 
-fn is_serving(pod: &Value) -> bool {
-    pod["metadata"]["deletionTimestamp"].is_null()
-        && conditions::is_true(conditions::of(&pod["status"]), "Ready")
+fn is_serving(pod: &Pod) -> bool {
+    !is_deleting(pod) && is_ready(pod)
 }
 
 #[cfg(test)]

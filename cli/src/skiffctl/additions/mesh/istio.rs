@@ -57,7 +57,7 @@ pub(super) async fn install_istio_crds(session: &Session) -> anyhow::Result<()> 
         };
         let served = timeout(
             ESTABLISHED_TIMEOUT,
-            wait::watch_object_until(session, &kind, "", name, false, check_crd_established),
+            wait::watch_object_until(session, &kind, "", name, check_crd_established),
         );
         served.await.with_context(|| {
             format!(

@@ -102,7 +102,7 @@ async fn wait_until_pods_follow_label(
                 mesh::NAME
             );
         }
-        let watch = wait::watch_object_until(session, &kind, namespace, &pod, false, is_settled);
+        let watch = wait::watch_object_until(session, &kind, namespace, &pod, is_settled);
         timeout_at(deadline, watch).await.ok().transpose()?;
     }
 }

@@ -304,7 +304,7 @@ async fn provision_claim(
         }
     }
     let kind = session.kinds().await?.find("persistentvolumeclaims")?;
-    let bound = wait::watch_object_until(session, kind, &session.namespace, name, false, |claim| {
+    let bound = wait::watch_object_until(session, kind, &session.namespace, name, |claim| {
         bound_volume_name(claim?)
     });
     let timed_out = |_| {

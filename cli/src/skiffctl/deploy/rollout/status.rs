@@ -61,15 +61,9 @@ async fn follow_rollout(
             Err(error) => Some(Err(error)),
         }
     };
-    let decided = wait::watch_object_until(
-        session,
-        &found.kind,
-        &found.namespace,
-        found.name(),
-        false,
-        decide,
-    );
-    decided.await?.unwrap_or(Ok(()))
+    let decided =
+        wait::watch_object_until(session, &found.kind, &found.namespace, found.name(), decide);
+    decided.await?
 }
 
 /// Returns a message that describes the progress of a rollout, and `true` if the rollout is

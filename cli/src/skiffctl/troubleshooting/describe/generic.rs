@@ -1,9 +1,11 @@
-//! The `describe` output for kinds that have no layout of their own. It shows all fields, with
-//! readable titles.
+//! The `describe` output for kinds that have no layout of their own, and for objects that cannot be
+//! decoded. It shows all fields, with readable titles.
 
 use serde_json::Value;
+use skiff_api::meta;
 
-use super::page::{Page, put, sorted_fields, value_text};
+use super::format::{TextMap, bracketed};
+use super::page::{Page, put};
 
 /// The fields that `describe` skips when it prints all fields of an object. The name, namespace,
 /// labels and annotations are already at the top of the output, and `managedFields` does not help
@@ -20,14 +22,19 @@ const SKIPPED_FIELDS: [&str; 5] = [
 const ACRONYMS: [&str; 5] = ["API", "URL", "UID", "OSB", "GUID"];
 
 pub(super) fn describe_any_object(page: &mut Page, object: &Value) {
-    put!(page, 0, "Name:\t{}", value_text(&object["metadata"]["name"]));
-    put!(page, 0, "Namespace:\t{}", value_text(&object["metadata"]["namespace"]));
-    page.write_labels_and_annotations(object);
+    put!(page, 0, "Name:\t{}", meta::name(object));
+    put!(page, 0, "Namespace:\t{}", meta::namespace(object));
+    page.write_labels("", "Labels", &text_map(&object["metadata"]["labels"]));
+    page.write_annotations("", &text_map(&object["metadata"]["annotations"]));
     write_fields(page, 0, object, "");
 }
 
-fn write_fields(page: &mut Page, level: usize, value: &Value, path: &str) {
-    for (field, value) in sorted_fields(value) {
+/// Writes all fields of a JSON object, sorted by name. `path` is the position of `value` in the
+/// described object, such as `.spec`.
+pub(super) fn write_fields(page: &mut Page, level: usize, value: &Value, path: &str) {
+    let mut fields = Vec::from_iter(value.as_object().into_iter().flatten());
+    fields.sort_by_key(|(field, _)| *field);
+    for (field, value) in fields {
         let path = format!("{path}.{field}");
         if SKIPPED_FIELDS.contains(&path.as_str()) {
             continue;
@@ -51,6 +58,20 @@ fn write_fields(page: &mut Page, level: usize, value: &Value, path: &str) {
             Value::Null => put!(page, level, "{title}:\t<nil>"),
             plain => put!(page, level, "{title}:\t{}", value_text(plain)),
         }
+    }
+}
+
+fn text_map(map: &Value) -> TextMap {
+    Some(map.as_object()?.iter().map(|(key, value)| (key.clone(), value_text(value))).collect())
+}
+
+/// Formats a JSON value as text. A missing value becomes an empty string.
+fn value_text(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        Value::Array(items) => bracketed(&Vec::from_iter(items.iter().map(value_text))),
+        other => other.to_string(),
     }
 }
 

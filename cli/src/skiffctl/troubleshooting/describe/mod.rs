@@ -1,32 +1,43 @@
 //! `describe`: prints the details of objects in a readable form, together with their Events.
 //!
 //! The description of one object is called a page. Each common kind has its own page, which shows
-//! the important fields in kubectl's layout. For all other kinds, the module `generic` prints every
-//! field. The module `page` formats the text, and `related` reads the other objects that a page
+//! the important fields of the decoded object in kubectl's layout. For all other kinds, and for an
+//! object that cannot be decoded, the module `generic` prints every field of the JSON. The modules
+//! `page` and `format` lay out the text, and `related` reads the other objects that a page
 //! mentions.
 
+mod format;
+mod page;
+mod related;
+
+mod autoscaler;
 mod cluster;
+mod container;
 mod generic;
 mod network;
 mod network_policy;
 mod node;
-mod page;
 mod pod;
 mod pod_spec;
-mod related;
 mod storage;
+mod volume;
 mod workload;
+
+#[cfg(test)]
+mod tests;
 
 use clap::Args;
 use serde_json::Value;
-use skiff_api::untyped::items;
+use skiff_codec::decode;
 
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::{Failures, is_not_found};
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::write::remove_field;
 pub(crate) use cluster::policy_rule_rows;
-use page::Page;
+pub(crate) use format::bracketed;
+use page::{Page, put};
 use related::RelatedObjects;
 
 /// The kinds whose descriptions have no Events section, because no component records Events for
@@ -75,13 +86,7 @@ pub(crate) async fn run(session: &Session, args: DescribeArgs) -> anyhow::Result
         if index > 0 {
             println!("\n");
         }
-        let mut page = Page::default();
-        let related = RelatedObjects { session, found };
-        describe_by_kind(&mut page, &related).await;
-        if args.show_events && !KINDS_WITHOUT_EVENTS.contains(&found.kind.kind.as_str()) {
-            page.write_events(&related.list_events().await);
-        }
-        print!("{}", page.finish());
+        print!("{}", describe_object(session, found, &args).await);
     }
     failures.into_result()
 }
@@ -120,58 +125,109 @@ async fn find_objects_to_describe(
     Ok(found)
 }
 
-/// Writes the description of an object, with the page for the object's kind.
-async fn describe_by_kind(page: &mut Page, related: &RelatedObjects<'_>) {
-    let FoundObject { kind, object, .. } = related.found;
-    match (kind.group.as_str(), kind.kind.as_str()) {
-        ("", "Pod") => pod::describe_pod(page, object),
-        ("", "Node") => node::describe_node(page, object, related).await,
-        ("", "Service") => network::describe_service(page, object, related).await,
-        ("", "Endpoints") => network::describe_endpoints(page, object),
-        ("networking.k8s.io", "Ingress") => network::describe_ingress(page, object, related).await,
-        ("networking.k8s.io", "NetworkPolicy") => {
-            network_policy::describe_network_policy(page, object)
+/// Returns the description of one object.
+async fn describe_object(session: &Session, found: &FoundObject, args: &DescribeArgs) -> String {
+    let mut page = Page::default();
+    let related = RelatedObjects { session, found };
+    if write_page_of_kind(&mut page, &related).await.is_err() {
+        let mut object = found.object.clone();
+        // The generic page shows every field, but `describe` must not show the values of a Secret.
+        if found.kind.kind == "Secret" {
+            remove_field(&mut object, "data");
         }
-        ("apps", "Deployment") => workload::describe_deployment(page, object, related).await,
-        ("apps", "ReplicaSet") | ("", "ReplicationController") => {
-            workload::describe_replica_set(page, object, related).await;
-        }
-        ("apps", "StatefulSet") => workload::describe_stateful_set(page, object, related).await,
-        ("apps", "DaemonSet") => workload::describe_daemon_set(page, object, related).await,
-        ("batch", "Job") => workload::describe_job(page, object),
-        ("batch", "CronJob") => workload::describe_cron_job(page, object),
-        ("autoscaling", "HorizontalPodAutoscaler") => workload::describe_autoscaler(page, object),
-        ("policy", "PodDisruptionBudget") => workload::describe_disruption_budget(page, object),
-        ("", "PersistentVolumeClaim") => storage::describe_claim(page, object, related).await,
-        ("", "PersistentVolume") => storage::describe_persistent_volume(page, object),
-        ("storage.k8s.io", "StorageClass") => storage::describe_storage_class(page, object),
-        ("", "ConfigMap") => cluster::describe_config_map(page, object),
-        ("", "Secret") => cluster::describe_secret(page, object),
-        ("", "Namespace") => cluster::describe_namespace(page, object, related).await,
-        ("", "ServiceAccount") => cluster::describe_service_account(page, object, related).await,
-        ("", "ResourceQuota") => cluster::describe_quota(page, object),
-        ("", "LimitRange") => cluster::describe_limit_range(page, object),
-        ("rbac.authorization.k8s.io", "Role" | "ClusterRole") => {
-            cluster::describe_role(page, object)
-        }
-        ("rbac.authorization.k8s.io", "RoleBinding" | "ClusterRoleBinding") => {
-            cluster::describe_role_binding(page, object);
-        }
-        _ => generic::describe_any_object(page, object),
+        generic::describe_any_object(&mut page, &object);
     }
+    if args.show_events && !KINDS_WITHOUT_EVENTS.contains(&found.kind.kind.as_str()) {
+        page.write_events(related.list_events().await.as_deref());
+    }
+    page.finish()
 }
 
-/// Returns the spec of the pod's container with this name, or null if there is no such container.
-pub(crate) fn find_container_spec<'a>(pod: &'a Value, name: &str) -> &'a Value {
-    let lists = ["containers", "initContainers", "ephemeralContainers"];
-    let mut containers = lists.iter().flat_map(|field| items(&pod["spec"][*field]));
-    containers.find(|container| container["name"] == *name).unwrap_or(&Value::Null)
+/// Writes the page for the object's kind. If the object cannot be decoded, writes nothing and
+/// returns an error.
+async fn write_page_of_kind(
+    page: &mut Page,
+    related: &RelatedObjects<'_>,
+) -> serde_json::Result<()> {
+    let kind = &related.found.kind;
+    // A decoder accepts only the `apiVersion` and the `kind` of its own type. Without these fields,
+    // it also reads an object in another API version, such as `autoscaling/v1`, and keeps the
+    // fields that both versions share. In the same way, a ClusterRole is read as a Role.
+    let mut object = related.found.object.clone();
+    remove_field(&mut object, "apiVersion");
+    remove_field(&mut object, "kind");
+    match (kind.group.as_str(), kind.kind.as_str()) {
+        ("", "Pod") => pod::describe_pod(page, decode(&object)?),
+        ("", "Node") => node::describe_node(page, decode(&object)?, related).await,
+        ("", "Service") => network::describe_service(page, decode(&object)?, related).await,
+        ("", "Endpoints") => network::describe_endpoints(page, decode(&object)?),
+        ("networking.k8s.io", "Ingress") => {
+            network::describe_ingress(page, decode(&object)?, related).await;
+        }
+        ("networking.k8s.io", "NetworkPolicy") => {
+            network_policy::describe_network_policy(page, decode(&object)?);
+        }
+        ("apps", "Deployment") => {
+            workload::describe_deployment(page, decode(&object)?, related).await;
+        }
+        ("apps", "ReplicaSet") => {
+            workload::describe_replica_set(page, decode(&object)?, related).await;
+        }
+        ("", "ReplicationController") => {
+            let replica_set = workload::into_replica_set(decode(&object)?);
+            workload::describe_replica_set(page, replica_set, related).await;
+        }
+        ("apps", "StatefulSet") => {
+            workload::describe_stateful_set(page, decode(&object)?, related).await;
+        }
+        ("apps", "DaemonSet") => {
+            workload::describe_daemon_set(page, decode(&object)?, related).await;
+        }
+        ("batch", "Job") => workload::describe_job(page, decode(&object)?),
+        ("batch", "CronJob") => workload::describe_cron_job(page, decode(&object)?),
+        ("autoscaling", "HorizontalPodAutoscaler") => {
+            autoscaler::describe_autoscaler(page, decode(&object)?);
+        }
+        ("policy", "PodDisruptionBudget") => {
+            workload::describe_disruption_budget(page, decode(&object)?);
+        }
+        ("", "PersistentVolumeClaim") => {
+            storage::describe_claim(page, decode(&object)?, related).await;
+        }
+        ("", "PersistentVolume") => storage::describe_persistent_volume(page, decode(&object)?),
+        ("storage.k8s.io", "StorageClass") => {
+            storage::describe_storage_class(page, decode(&object)?);
+        }
+        ("", "ConfigMap") => cluster::describe_config_map(page, decode(&object)?),
+        ("", "Secret") => cluster::describe_secret(page, decode(&object)?),
+        ("", "Namespace") => cluster::describe_namespace(page, decode(&object)?, related).await,
+        ("", "ServiceAccount") => {
+            cluster::describe_service_account(page, decode(&object)?, related).await;
+        }
+        ("", "ResourceQuota") => cluster::describe_quota(page, decode(&object)?),
+        ("", "LimitRange") => cluster::describe_limit_range(page, decode(&object)?),
+        ("rbac.authorization.k8s.io", "Role" | "ClusterRole") => {
+            cluster::describe_role(page, decode(&object)?);
+        }
+        ("rbac.authorization.k8s.io", "RoleBinding" | "ClusterRoleBinding") => {
+            cluster::describe_role_binding(page, decode(&object)?);
+        }
+        _ => generic::describe_any_object(page, &related.found.object),
+    }
+    Ok(())
 }
 
 /// Formats a pod template in the style of `skiffctl describe`. The text covers only the template,
 /// not the Deployment or other workload that it belongs to.
 pub(crate) fn describe_pod_template(template: &Value) -> String {
     let mut page = Page::default();
-    pod_spec::write_pod_template(&mut page, template);
+    match decode(template) {
+        Ok(template) => pod_spec::write_pod_template(&mut page, template),
+        // The server does not validate the template in a ControllerRevision.
+        Err(_) => {
+            put!(page, 0, "Pod Template:");
+            generic::write_fields(&mut page, 1, template, ".spec.template");
+        }
+    }
     page.finish()
 }

@@ -1,97 +1,96 @@
 //! The `describe` output for Services, Endpoints and Ingresses.
 
-use serde_json::Value;
-use skiff_api::untyped::items;
+use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints, LoadBalancerIngress, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressServiceBackend};
 
-use super::page::{
-    Page, format_selector, join_array_or_none, join_or_none, put, value_text, value_text_or,
-};
-use super::related::RelatedObjects;
-use crate::skiffctl::shared::discover::percent_encode;
+use super::format::{format_int_or_string, join_or_none, key_value_pairs, or_unset};
+use super::page::{Page, put};
+use super::related::{Filter, RelatedObjects};
+use crate::skiffctl::shared::typed::{items, non_empty, text};
 
 /// The maximum number of addresses that one line shows. Further addresses are only counted.
 const MAX_SHOWN_ADDRESSES: usize = 3;
 
 pub(super) async fn describe_service(
     page: &mut Page,
-    service: &Value,
+    service: Service,
     related: &RelatedObjects<'_>,
 ) {
-    let spec = &service["spec"];
-    page.write_name_and_namespace(service);
-    page.write_labels_and_annotations(service);
-    put!(page, 0, "Selector:\t{}", format_selector(&spec["selector"]));
-    put!(page, 0, "Type:\t{}", value_text(&spec["type"]));
-    page.write_if_some(0, "IP Family Policy", spec["ipFamilyPolicy"].as_str());
-    put!(page, 0, "IP Families:\t{}", join_array_or_none(&spec["ipFamilies"], ","));
-    put!(page, 0, "IP:\t{}", value_text(&spec["clusterIP"]));
-    put!(page, 0, "IPs:\t{}", join_array_or_none(&spec["clusterIPs"], ","));
-    if !items(&spec["externalIPs"]).is_empty() {
-        put!(page, 0, "External IPs:\t{}", join_array_or_none(&spec["externalIPs"], ","));
+    let metadata = service.metadata;
+    let spec = service.spec.unwrap_or_default();
+    let load_balancer = service.status.and_then(|status| status.load_balancer).unwrap_or_default();
+    page.write_name_and_namespace(&metadata);
+    page.write_labels_and_annotations(&metadata);
+    put!(page, 0, "Selector:\t{}", join_or_none(&key_value_pairs(&spec.selector), ","));
+    put!(page, 0, "Type:\t{}", text(&spec.type_));
+    page.write_if_some(0, "IP Family Policy", spec.ip_family_policy.as_ref());
+    put!(page, 0, "IP Families:\t{}", join_or_none(items(&spec.ip_families), ","));
+    put!(page, 0, "IP:\t{}", text(&spec.cluster_ip));
+    put!(page, 0, "IPs:\t{}", join_or_none(items(&spec.cluster_ips), ","));
+    let external_ips = items(&spec.external_ips);
+    if !external_ips.is_empty() {
+        put!(page, 0, "External IPs:\t{}", external_ips.join(","));
     }
-    page.write_if_some(0, "Desired LoadBalancer IP", spec["loadBalancerIP"].as_str());
-    page.write_if_some(0, "External Name", spec["externalName"].as_str());
-    let ingress = load_balancer_addresses(service);
-    if !ingress.is_empty() {
-        put!(page, 0, "LoadBalancer Ingress:\t{}", ingress.join(", "));
+    page.write_if_some(0, "Desired LoadBalancer IP", spec.load_balancer_ip.as_ref());
+    page.write_if_some(0, "External Name", spec.external_name.as_ref());
+    let addresses: Vec<String> =
+        items(&load_balancer.ingress).iter().map(format_load_balancer_address).collect();
+    if !addresses.is_empty() {
+        put!(page, 0, "LoadBalancer Ingress:\t{}", addresses.join(", "));
     }
-    let slices = fetch_endpoint_slices(related, &value_text(&service["metadata"]["name"])).await;
-    for port in items(&spec["ports"]) {
-        let name = value_text_or(&port["name"], "<unset>");
-        let protocol = value_text(&port["protocol"]);
-        put!(page, 0, "Port:\t{name}\t{}/{protocol}", value_text(&port["port"]));
-        put!(page, 0, "TargetPort:\t{}/{protocol}", value_text(&port["targetPort"]));
-        if let Some(node_port @ 1..) = port["nodePort"].as_i64() {
+    let slices = fetch_endpoint_slices(related, text(&metadata.name)).await;
+    for port in items(&spec.ports) {
+        let name = or_unset(non_empty(&port.name));
+        let protocol = text(&port.protocol);
+        let target_port = port.target_port.as_ref().map(format_int_or_string).unwrap_or_default();
+        put!(page, 0, "Port:\t{name}\t{}/{protocol}", port.port);
+        put!(page, 0, "TargetPort:\t{target_port}/{protocol}");
+        if let Some(node_port @ 1..) = port.node_port {
             put!(page, 0, "NodePort:\t{name}\t{node_port}/{protocol}");
         }
-        put!(
-            page,
-            0,
-            "Endpoints:\t{}",
-            format_ready_endpoints(&slices, &value_text(&port["name"]))
-        );
+        put!(page, 0, "Endpoints:\t{}", format_ready_endpoints(&slices, text(&port.name)));
     }
-    put!(page, 0, "Session Affinity:\t{}", value_text(&spec["sessionAffinity"]));
-    let optional = [
-        ("External Traffic Policy", "externalTrafficPolicy"),
-        ("Internal Traffic Policy", "internalTrafficPolicy"),
-        ("HealthCheck NodePort", "healthCheckNodePort"),
-    ];
-    for (title, field) in optional {
-        page.write_unless_null(0, title, &spec[field]);
+    put!(page, 0, "Session Affinity:\t{}", text(&spec.session_affinity));
+    page.write_if_some(0, "External Traffic Policy", spec.external_traffic_policy.as_ref());
+    page.write_if_some(0, "Internal Traffic Policy", spec.internal_traffic_policy.as_ref());
+    page.write_if_some(0, "HealthCheck NodePort", spec.health_check_node_port);
+    let source_ranges = items(&spec.load_balancer_source_ranges);
+    if !source_ranges.is_empty() {
+        put!(page, 0, "LoadBalancer Source Ranges:\t{}", source_ranges.join(","));
     }
-    if !items(&spec["loadBalancerSourceRanges"]).is_empty() {
-        put!(
-            page,
-            0,
-            "LoadBalancer Source Ranges:\t{}",
-            join_array_or_none(&spec["loadBalancerSourceRanges"], ",")
-        );
+}
+
+fn format_load_balancer_address(entry: &LoadBalancerIngress) -> String {
+    let address = non_empty(&entry.ip).unwrap_or(text(&entry.hostname));
+    match &entry.ip_mode {
+        Some(mode) => format!("{address} ({mode})"),
+        None => address.to_owned(),
     }
 }
 
 /// Fetches the EndpointSlices of a Service. The list is empty if they cannot be read.
-async fn fetch_endpoint_slices(related: &RelatedObjects<'_>, service: &str) -> Vec<Value> {
-    let selector = percent_encode(&format!("kubernetes.io/service-name={service}"));
-    let query = format!("?labelSelector={selector}");
-    related.list("endpointslices.discovery.k8s.io", &query).await.unwrap_or_default()
+async fn fetch_endpoint_slices(related: &RelatedObjects<'_>, service: &str) -> Vec<EndpointSlice> {
+    let selector = format!("kubernetes.io/service-name={service}");
+    related.list(Filter::Labels(&selector)).await.unwrap_or_default()
 }
 
 /// Formats the addresses of the ready endpoints for the Service port `port_name`.
-fn format_ready_endpoints(slices: &[Value], port_name: &str) -> String {
+fn format_ready_endpoints(slices: &[EndpointSlice], port_name: &str) -> String {
     if slices.is_empty() {
         return "<none>".into();
     }
     let mut addresses = Vec::new();
     for slice in slices {
-        let port =
-            items(&slice["ports"]).iter().find(|port| value_text(&port["name"]) == port_name);
+        let port = items(&slice.ports).iter().find(|port| text(&port.name) == port_name);
         let Some(port) = port else { continue };
-        let ready = items(&slice["endpoints"])
-            .iter()
-            .filter(|endpoint| endpoint["conditions"]["ready"] != false);
-        for address in ready.flat_map(|endpoint| items(&endpoint["addresses"])) {
-            addresses.push(format!("{}:{}", value_text(address), value_text(&port["port"])));
+        let number = port.port.map(|number| number.to_string()).unwrap_or_default();
+        // An endpoint whose readiness is unknown counts as ready.
+        let ready = slice.endpoints.iter().filter(|endpoint| {
+            endpoint.conditions.as_ref().is_none_or(|conditions| conditions.ready != Some(false))
+        });
+        for address in ready.flat_map(|endpoint| &endpoint.addresses) {
+            addresses.push(format!("{address}:{number}"));
         }
     }
     format_first_addresses(&addresses)
@@ -106,110 +105,102 @@ fn format_first_addresses(addresses: &[String]) -> String {
     }
 }
 
-pub(super) fn describe_endpoints(page: &mut Page, endpoints: &Value) {
-    page.write_name_and_namespace(endpoints);
-    page.write_labels_and_annotations(endpoints);
+pub(super) fn describe_endpoints(page: &mut Page, endpoints: Endpoints) {
+    page.write_name_and_namespace(&endpoints.metadata);
+    page.write_labels_and_annotations(&endpoints.metadata);
     put!(page, 0, "Subsets:");
-    for subset in items(&endpoints["subsets"]) {
-        for (title, field) in
-            [("Addresses", "addresses"), ("NotReadyAddresses", "notReadyAddresses")]
-        {
-            let addresses: Vec<String> =
-                items(&subset[field]).iter().map(|address| value_text(&address["ip"])).collect();
-            put!(page, 1, "{title}:\t{}", join_or_none(&addresses, ","));
-        }
-        let ports = items(&subset["ports"]);
+    for subset in items(&endpoints.subsets) {
+        put!(page, 1, "Addresses:\t{}", format_ips(items(&subset.addresses)));
+        put!(page, 1, "NotReadyAddresses:\t{}", format_ips(items(&subset.not_ready_addresses)));
+        let ports = items(&subset.ports);
         if !ports.is_empty() {
             put!(page, 1, "Ports:");
             page.write_table_header(2, "Name\tPort\tProtocol");
         }
         for port in ports {
-            let name = value_text_or(&port["name"], "<unset>");
-            put!(
-                page,
-                2,
-                "{name}\t{}\t{}",
-                value_text(&port["port"]),
-                value_text(&port["protocol"])
-            );
+            let name = or_unset(non_empty(&port.name));
+            put!(page, 2, "{name}\t{}\t{}", port.port, text(&port.protocol));
         }
         put!(page, 0, "");
     }
 }
 
+fn format_ips(addresses: &[EndpointAddress]) -> String {
+    let ips: Vec<String> = addresses.iter().map(|address| address.ip.clone()).collect();
+    join_or_none(&ips, ",")
+}
+
 pub(super) async fn describe_ingress(
     page: &mut Page,
-    ingress: &Value,
+    ingress: Ingress,
     related: &RelatedObjects<'_>,
 ) {
-    let spec = &ingress["spec"];
-    page.write_name_and_namespace(ingress);
-    page.write_labels("", "Labels", &ingress["metadata"]["labels"]);
-    put!(page, 0, "Address:\t{}", load_balancer_addresses(ingress).join(","));
-    put!(page, 0, "Ingress Class:\t{}", value_text_or(&spec["ingressClassName"], "<none>"));
-    put!(
-        page,
-        0,
-        "Default backend:\t{}",
-        format_ingress_backend(&spec["defaultBackend"], related).await
-    );
-    if !items(&spec["tls"]).is_empty() {
+    let metadata = ingress.metadata;
+    let spec = ingress.spec.unwrap_or_default();
+    let load_balancer = ingress.status.and_then(|status| status.load_balancer).unwrap_or_default();
+    page.write_name_and_namespace(&metadata);
+    page.write_labels("", "Labels", &metadata.labels);
+    let addresses = items(&load_balancer.ingress)
+        .iter()
+        .map(|entry| non_empty(&entry.ip).unwrap_or(text(&entry.hostname)));
+    put!(page, 0, "Address:\t{}", Vec::from_iter(addresses).join(","));
+    put!(page, 0, "Ingress Class:\t{}", non_empty(&spec.ingress_class_name).unwrap_or("<none>"));
+    let default_backend = spec.default_backend.unwrap_or_default();
+    let default_backend = format_ingress_backend(&default_backend, related).await;
+    put!(page, 0, "Default backend:\t{default_backend}");
+    if !items(&spec.tls).is_empty() {
         put!(page, 0, "TLS:");
     }
-    for entry in items(&spec["tls"]) {
-        let hosts = join_array_or_none(&entry["hosts"], ",");
-        match entry["secretName"].as_str() {
+    for entry in items(&spec.tls) {
+        let hosts = join_or_none(items(&entry.hosts), ",");
+        match &entry.secret_name {
             Some(secret) => put!(page, 1, "{secret} terminates {hosts}"),
             None => put!(page, 1, "SNI routes {hosts}"),
         }
     }
     put!(page, 0, "Rules:");
     page.write_table_header(1, "Host\tPath\tBackends");
-    for rule in items(&spec["rules"]) {
-        put!(page, 1, "{}\t", value_text_or(&rule["host"], "*"));
-        for path in items(&rule["http"]["paths"]) {
-            let target = format_ingress_backend(&path["backend"], related).await;
-            put!(page, 1, "\t{} \t{target}", value_text(&path["path"]));
+    for rule in spec.rules.unwrap_or_default() {
+        put!(page, 1, "{}\t", non_empty(&rule.host).unwrap_or("*"));
+        for path in rule.http.unwrap_or_default().paths {
+            let backend = format_ingress_backend(&path.backend, related).await;
+            put!(page, 1, "\t{} \t{backend}", text(&path.path));
         }
     }
-    page.write_annotations("", "Annotations", &ingress["metadata"]["annotations"]);
+    page.write_annotations("", &metadata.annotations);
 }
 
-/// Formats the backend of an Ingress. A Service backend has the form `service:port (addresses)`.
-async fn format_ingress_backend(backend: &Value, related: &RelatedObjects<'_>) -> String {
-    let service = &backend["service"];
-    let Some(name) = service["name"].as_str() else {
-        return match backend["resource"]["name"].as_str() {
-            Some(name) => format!(
-                "APIGroup: {}, Kind: {}, Name: {name}",
-                value_text(&backend["resource"]["apiGroup"]),
-                value_text(&backend["resource"]["kind"])
-            ),
-            None => "<default>".into(),
-        };
-    };
-    let port = value_text_or(&service["port"]["name"], &value_text(&service["port"]["number"]));
-    let query = format!("?fieldSelector={}", percent_encode(&format!("metadata.name={name}")));
-    let found = related.list("services", &query).await;
-    let Some(found) = found.and_then(|services| services.into_iter().next()) else {
+async fn format_ingress_backend(backend: &IngressBackend, related: &RelatedObjects<'_>) -> String {
+    match (&backend.service, &backend.resource) {
+        (Some(service), _) => format_service_backend(service, related).await,
+        (None, Some(resource)) => {
+            let group = text(&resource.api_group);
+            format!("APIGroup: {group}, Kind: {}, Name: {}", resource.kind, resource.name)
+        }
+        (None, None) => "<default>".into(),
+    }
+}
+
+/// Formats a backend of an Ingress as `service:port (addresses)`.
+async fn format_service_backend(
+    backend: &IngressServiceBackend,
+    related: &RelatedObjects<'_>,
+) -> String {
+    let name = &backend.name;
+    let port = backend.port.clone().unwrap_or_default();
+    let number = port.number.map(|number| number.to_string());
+    let port = non_empty(&port.name).unwrap_or(text(&number));
+
+    let selector = format!("metadata.name={name}");
+    let services: Vec<Service> = related.list(Filter::Fields(&selector)).await.unwrap_or_default();
+    let Some(service) = services.into_iter().next() else {
         return format!("{name}:{port} (<error: services {name:?} not found>)");
     };
-    let service_port = items(&found["spec"]["ports"])
+    let service_ports = service.spec.and_then(|spec| spec.ports).unwrap_or_default();
+    let service_port = service_ports
         .iter()
-        .find(|entry| value_text(&entry["name"]) == port || value_text(&entry["port"]) == port);
-    let port_name = service_port.map_or(String::new(), |entry| value_text(&entry["name"]));
-    format!(
-        "{name}:{port} ({})",
-        format_ready_endpoints(&fetch_endpoint_slices(related, name).await, &port_name)
-    )
-}
-
-/// The addresses or host names of the load balancer of a Service or an Ingress.
-fn load_balancer_addresses(object: &Value) -> Vec<String> {
-    let entries = items(&object["status"]["loadBalancer"]["ingress"]).iter();
-    let shown = entries.map(|entry| {
-        let mode = entry["ipMode"].as_str().map(|mode| format!(" ({mode})"));
-        value_text_or(&entry["ip"], &value_text(&entry["hostname"])) + &mode.unwrap_or_default()
-    });
-    shown.collect()
+        .find(|entry| text(&entry.name) == port || entry.port.to_string() == port);
+    let port_name = service_port.map_or("", |entry| text(&entry.name));
+    let slices = fetch_endpoint_slices(related, name).await;
+    format!("{name}:{port} ({})", format_ready_endpoints(&slices, port_name))
 }

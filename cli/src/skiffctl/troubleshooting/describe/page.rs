@@ -1,18 +1,17 @@
 //! Formats the page that `describe` prints for an object. A page consists of lines with tab stops.
 //! This module also writes the sections that many kinds share, such as labels and Events.
 
-use std::fmt::{Arguments, Write as _};
+use std::fmt::{Arguments, Display, Write as _};
 
-use jiff::Timestamp;
-use jiff::tz::TimeZone;
-use serde_json::Value;
+use k8s_openapi::api::core::v1::Event;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use skiff_api::managed::LAST_APPLIED;
-use skiff_api::table::human_duration;
-use skiff_api::untyped::items;
+use skiff_api::meta;
 
-use crate::skiffctl::shared::output;
-use crate::skiffctl::shared::tabs;
-use crate::skiffctl::shared::target;
+use super::format::{Quantities, TextMap, format_local_time, key_value_pairs};
+use crate::skiffctl::shared::duration::format_age;
+use crate::skiffctl::shared::typed::{items, non_empty, text};
+use crate::skiffctl::shared::{output, tabs};
 
 /// If an annotation is longer than this, its value is printed on separate lines below its key.
 /// Lines that are longer than this are cut.
@@ -42,34 +41,28 @@ impl Page {
         output::escape_controls(&tabs::align(&self.0)).into_owned()
     }
 
+    pub(super) fn write_name(&mut self, metadata: &ObjectMeta) {
+        put!(self, 0, "Name:\t{}", text(&metadata.name));
+    }
+
     /// Writes the object's name, and its namespace if it has one.
-    pub(super) fn write_name_and_namespace(&mut self, object: &Value) {
-        put!(self, 0, "Name:\t{}", value_text(&object["metadata"]["name"]));
-        self.write_if_some(0, "Namespace", object["metadata"]["namespace"].as_str());
+    pub(super) fn write_name_and_namespace(&mut self, metadata: &ObjectMeta) {
+        self.write_name(metadata);
+        self.write_if_some(0, "Namespace", metadata.namespace.as_ref());
     }
 
-    /// Writes the object's labels and annotations.
-    pub(super) fn write_labels_and_annotations(&mut self, object: &Value) {
-        self.write_labels("", "Labels", &object["metadata"]["labels"]);
-        self.write_annotations("", "Annotations", &object["metadata"]["annotations"]);
+    pub(super) fn write_labels_and_annotations(&mut self, metadata: &ObjectMeta) {
+        self.write_labels("", "Labels", &metadata.labels);
+        self.write_annotations("", &metadata.annotations);
     }
 
-    pub(super) fn write_creation_time(&mut self, object: &Value) {
-        put!(
-            self,
-            0,
-            "CreationTimestamp:\t{}",
-            format_local_time(&object["metadata"]["creationTimestamp"])
-        );
+    pub(super) fn write_creation_time(&mut self, metadata: &ObjectMeta) {
+        put!(self, 0, "CreationTimestamp:\t{}", format_local_time(&metadata.creation_timestamp));
     }
 
     /// Writes a map of labels as `key=value`, with one label on each line.
-    pub(super) fn write_labels(&mut self, indent: &str, title: &str, labels: &Value) {
-        let lines: Vec<String> = sorted_fields(labels)
-            .into_iter()
-            .map(|(key, value)| format!("{key}={}", value_text(value)))
-            .collect();
-        self.write_list_or_none(indent, title, &lines);
+    pub(super) fn write_labels(&mut self, indent: &str, title: &str, labels: &TextMap) {
+        self.write_list_or_none(indent, title, &key_value_pairs(labels));
     }
 
     /// Writes `title`, followed by the values in `lines`, one below the other. Writes nothing if
@@ -87,17 +80,11 @@ impl Page {
         self.write_list(indent, title, if lines.is_empty() { &none[..] } else { lines });
     }
 
-    /// Writes the line `title: text`, or nothing if `text` is `None`.
-    pub(super) fn write_if_some(&mut self, level: usize, title: &str, text: Option<&str>) {
-        if let Some(text) = text {
-            put!(self, level, "{title}:\t{text}");
+    /// Writes the line `title: value`, or nothing if `value` is `None`.
+    pub(super) fn write_if_some(&mut self, level: usize, title: &str, value: Option<impl Display>) {
+        if let Some(value) = value {
+            put!(self, level, "{title}:\t{value}");
         }
-    }
-
-    /// Writes the line `title: value` for a JSON value of any type, or nothing if the value is
-    /// null.
-    pub(super) fn write_unless_null(&mut self, level: usize, title: &str, value: &Value) {
-        self.write_if_some(level, title, (!value.is_null()).then(|| value_text(value)).as_deref());
     }
 
     /// Writes the header of a table and underlines it. The column titles in `titles` are separated
@@ -109,22 +96,21 @@ impl Page {
 
     /// Writes the object's phase. For a terminating object, writes instead how long it has been
     /// terminating.
-    pub(super) fn write_status(&mut self, object: &Value) {
-        match &object["metadata"]["deletionTimestamp"] {
-            Value::Null => put!(self, 0, "Status:\t{}", value_text(&object["status"]["phase"])),
-            deleted => put!(self, 0, "Status:\tTerminating (lasts {})", format_age(deleted)),
+    pub(super) fn write_status(&mut self, metadata: &ObjectMeta, phase: &str) {
+        match metadata.deletion_timestamp {
+            None => put!(self, 0, "Status:\t{phase}"),
+            Some(Time(deleted)) => {
+                put!(self, 0, "Status:\tTerminating (lasts {})", format_age(Some(deleted)));
+            }
         }
     }
 
     /// Writes annotations. A value that is long or has several lines is written below its key.
-    pub(super) fn write_annotations(&mut self, indent: &str, title: &str, annotations: &Value) {
+    pub(super) fn write_annotations(&mut self, indent: &str, annotations: &TextMap) {
         let mut lines = Vec::new();
         // Skip the annotation with the last applied manifest, because it only repeats the object.
-        for (key, value) in
-            sorted_fields(annotations).into_iter().filter(|(key, _)| *key != LAST_APPLIED)
-        {
-            let value = value_text(value);
-            let value = value.strip_suffix('\n').unwrap_or(&value);
+        for (key, value) in annotations.iter().flatten().filter(|(key, _)| *key != LAST_APPLIED) {
+            let value = value.strip_suffix('\n').unwrap_or(value);
             if key.len() + value.len() + 2 <= MAX_ANNOTATION_LENGTH && !value.contains('\n') {
                 lines.push(format!("{key}: {value}"));
                 continue;
@@ -136,58 +122,60 @@ impl Page {
                 lines.push(format!("  {short}{dots}"));
             }
         }
-        self.write_list_or_none(indent, title, &lines);
+        self.write_list_or_none(indent, "Annotations", &lines);
     }
 
     /// Writes a line with the controller that owns the object, if the object has one.
-    pub(super) fn write_controlling_owner(&mut self, object: &Value) {
-        let owners = items(&object["metadata"]["ownerReferences"]);
-        if let Some(owner) = owners.iter().find(|owner| owner["controller"] == true) {
-            put!(
-                self,
-                0,
-                "Controlled By:\t{}/{}",
-                value_text(&owner["kind"]),
-                value_text(&owner["name"])
-            );
+    pub(super) fn write_controlling_owner(&mut self, metadata: &ObjectMeta) {
+        if let Some(owner) = meta::controller_of(items(&metadata.owner_references)) {
+            put!(self, 0, "Controlled By:\t{}/{}", owner.kind, owner.name);
         }
     }
 
-    /// Writes the object's conditions as a table. `columns` lists the fields of a condition that
-    /// the table shows.
-    pub(super) fn write_conditions(&mut self, object: &Value, columns: &[&str]) {
-        let conditions = items(&object["status"]["conditions"]);
-        if conditions.is_empty() {
-            return;
+    /// Writes an object's conditions as a table, with one row for each condition. Writes nothing if
+    /// there are no conditions.
+    pub(super) fn write_conditions<const COLUMNS: usize>(
+        &mut self,
+        titles: [&str; COLUMNS],
+        rows: impl Iterator<Item = [String; COLUMNS]>,
+    ) {
+        for (index, cells) in rows.enumerate() {
+            if index == 0 {
+                put!(self, 0, "Conditions:");
+                self.write_table_header(1, &titles.join("\t"));
+            }
+            put!(self, 1, "{}", cells.join(" \t"));
         }
-        put!(self, 0, "Conditions:");
-        let title = |field: &&str| field[..1].to_uppercase() + &field[1..];
-        self.write_table_header(1, &columns.iter().map(title).collect::<Vec<_>>().join("\t"));
-        for condition in conditions {
-            let cells = columns.iter().map(|field| {
-                let value = &condition[*field];
-                if field.contains("Time") { format_local_time(value) } else { value_text(value) }
-            });
-            put!(self, 1, "{}", cells.collect::<Vec<_>>().join(" \t"));
+    }
+
+    /// Writes the `reason` and `message` of a status. Omits a field that is missing or empty.
+    pub(super) fn write_reason_and_message(
+        &mut self,
+        level: usize,
+        reason: &Option<String>,
+        message: &Option<String>,
+    ) {
+        for (title, field) in [("Reason", reason), ("Message", message)] {
+            let line = non_empty(field).map(|text| text.trim_end().replace('\n', " "));
+            self.write_if_some(level, title, line);
         }
     }
 
     /// Writes a map of resources to quantities, such as a container's limits. Writes nothing if the
     /// map is empty.
-    pub(super) fn write_resources(&mut self, level: usize, title: &str, resources: &Value) {
-        let resources = sorted_fields(resources);
-        if resources.is_empty() {
+    pub(super) fn write_resources(&mut self, level: usize, title: &str, resources: &Quantities) {
+        let Some(resources) = resources.as_ref().filter(|resources| !resources.is_empty()) else {
             return;
-        }
+        };
         put!(self, level, "{title}:");
         for (name, quantity) in resources {
-            put!(self, level + 1, "{name}:\t{}", value_text(quantity));
+            put!(self, level + 1, "{name}:\t{}", quantity.0);
         }
     }
 
     /// Writes the table of Events, which must be sorted oldest first. `None` means that the Events
     /// could not be read.
-    pub(super) fn write_events(&mut self, events: &Option<Vec<Value>>) {
+    pub(super) fn write_events(&mut self, events: Option<&[Event]>) {
         let Some(events) = events else {
             put!(self, 0, "Events:\t<unknown>");
             return;
@@ -200,11 +188,11 @@ impl Page {
         put!(self, 1, "Type\tReason\tAge\tFrom\tMessage");
         put!(self, 1, "----\t------\t----\t----\t-------");
         for event in events {
-            let from = event["source"]["component"].as_str().filter(|from| !from.is_empty());
-            let from = from.or(event["reportingComponent"].as_str()).unwrap_or_default();
-            let kind = value_text(&event["type"]);
-            let reason = value_text(&event["reason"]);
-            let message = value_text(&event["message"]).trim().replace('\n', " ");
+            let from = event.source.as_ref().and_then(|source| non_empty(&source.component));
+            let from = from.unwrap_or(text(&event.reporting_component));
+            let kind = text(&event.type_);
+            let reason = text(&event.reason);
+            let message = text(&event.message).trim().replace('\n', " ");
             put!(self, 1, "{kind}\t{reason}\t{}\t{from}\t{message}", event_age(event));
         }
     }
@@ -212,80 +200,19 @@ impl Page {
 
 /// Formats the age of an Event. If the Event was repeated, adds how often and over which period, as
 /// in `2m (x5 over 10m)`.
-fn event_age(event: &Value) -> String {
-    let first =
-        if event["eventTime"].is_null() { &event["firstTimestamp"] } else { &event["eventTime"] };
-    let first = format_age(first);
-    if event["series"].is_object() {
-        let last = format_age(&event["series"]["lastObservedTime"]);
-        return format!("{last} (x{} over {first})", value_text(&event["series"]["count"]));
+fn event_age(event: &Event) -> String {
+    let event_time = event.event_time.as_ref().map(|time| time.0);
+    let first_timestamp = event.first_timestamp.as_ref().map(|time| time.0);
+    let first = format_age(event_time.or(first_timestamp));
+    if let Some(series) = &event.series {
+        let last = format_age(series.last_observed_time.as_ref().map(|time| time.0));
+        return format!("{last} (x{} over {first})", series.count.unwrap_or(0));
     }
-    match event["count"].as_i64() {
+    match event.count {
         Some(count @ 2..) => {
-            format!("{} (x{count} over {first})", format_age(&event["lastTimestamp"]))
+            let last = format_age(event.last_timestamp.as_ref().map(|time| time.0));
+            format!("{last} (x{count} over {first})")
         }
         _ => first,
-    }
-}
-
-/// Formats a JSON value as text. A missing value becomes an empty string.
-pub(super) fn value_text(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        Value::Array(items) => {
-            format!("[{}]", items.iter().map(value_text).collect::<Vec<_>>().join(" "))
-        }
-        other => other.to_string(),
-    }
-}
-
-/// Formats a JSON value as text. If the value is missing or empty, returns `missing` instead.
-pub(super) fn value_text_or(value: &Value, missing: &str) -> String {
-    let formatted = value_text(value);
-    if formatted.is_empty() { missing.to_owned() } else { formatted }
-}
-
-/// Joins the items of a JSON array with `separator`. Returns `<none>` if there are no items.
-pub(super) fn join_array_or_none(values: &Value, separator: &str) -> String {
-    join_or_none(&items(values).iter().map(value_text).collect::<Vec<_>>(), separator)
-}
-
-/// Joins `texts` with `separator`. Returns `<none>` if there are no texts.
-pub(super) fn join_or_none(texts: &[String], separator: &str) -> String {
-    if texts.is_empty() { "<none>".into() } else { texts.join(separator) }
-}
-
-/// Returns the fields of a JSON object, sorted by key.
-pub(super) fn sorted_fields(value: &Value) -> Vec<(&String, &Value)> {
-    let mut fields: Vec<_> = value.as_object().into_iter().flatten().collect();
-    fields.sort_by_key(|(key, _)| *key);
-    fields
-}
-
-/// Returns `True` if the value is the boolean `true`, and `False` otherwise.
-pub(super) fn format_bool(value: &Value) -> &'static str {
-    if value == true { "True" } else { "False" }
-}
-
-/// Formats a label selector. Returns `<none>` if the selector is missing or empty.
-pub(super) fn format_selector(value: &Value) -> String {
-    target::selector_text(value).filter(|text| !text.is_empty()).unwrap_or_else(|| "<none>".into())
-}
-
-/// Formats a timestamp in the local time zone. Returns `<unset>` if the timestamp is missing or
-/// invalid.
-pub(super) fn format_local_time(value: &Value) -> String {
-    let Some(time) = value.as_str().and_then(|text| text.parse::<Timestamp>().ok()) else {
-        return "<unset>".into();
-    };
-    time.to_zoned(TimeZone::system()).strftime("%a, %d %b %Y %H:%M:%S %z").to_string()
-}
-
-/// Formats the time that has passed since a timestamp, such as `5m`.
-pub(super) fn format_age(value: &Value) -> String {
-    match value.as_str().and_then(|text| text.parse::<Timestamp>().ok()) {
-        Some(then) => human_duration(Timestamp::now().duration_since(then).as_secs()),
-        None => "<unknown>".into(),
     }
 }

@@ -1,97 +1,100 @@
 //! The `describe` output for a Pod.
 
-use serde_json::Value;
-use skiff_api::untyped::items;
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, PodStatus};
+use skiff_api::pod::ephemeral_as_container;
 
-use super::page::{Page, format_local_time, put, value_text};
-use super::pod_spec::{
-    write_containers, write_reason_and_message, write_seccomp_profile, write_tolerations,
-    write_topology_spread, write_volumes,
-};
+use super::container::{ContainerParent, write_containers, write_seccomp_profile};
+use super::format::format_local_time;
+use super::page::{Page, put};
+use super::pod_spec::{write_tolerations, write_topology_spread};
+use super::volume::write_volumes;
+use crate::skiffctl::shared::typed::{items, non_empty, text};
 
-pub(super) fn describe_pod(page: &mut Page, pod: &Value) {
-    let metadata = &pod["metadata"];
-    let spec = &pod["spec"];
-    let status = &pod["status"];
-    page.write_name_and_namespace(pod);
-    let optional = [
-        ("Priority", "priority"),
-        ("Priority Class Name", "priorityClassName"),
-        ("Runtime Class Name", "runtimeClassName"),
-        ("Service Account", "serviceAccountName"),
-    ];
-    for (title, field) in optional {
-        page.write_unless_null(0, title, &spec[field]);
-    }
-    match spec["nodeName"].as_str() {
-        Some(node) => put!(page, 0, "Node:\t{node}/{}", value_text(&status["hostIP"])),
+pub(super) fn describe_pod(page: &mut Page, pod: Pod) {
+    let metadata = &pod.metadata;
+    let spec = skiff_api::pod::spec(&pod);
+    let status = pod.status.clone().unwrap_or_default();
+    page.write_name_and_namespace(metadata);
+    page.write_if_some(0, "Priority", spec.priority);
+    page.write_if_some(0, "Priority Class Name", spec.priority_class_name.as_ref());
+    page.write_if_some(0, "Runtime Class Name", spec.runtime_class_name.as_ref());
+    page.write_if_some(0, "Service Account", spec.service_account_name.as_ref());
+    match &spec.node_name {
+        Some(node) => put!(page, 0, "Node:\t{node}/{}", text(&status.host_ip)),
         None => put!(page, 0, "Node:\t<none>"),
     }
-    if !status["startTime"].is_null() {
-        put!(page, 0, "Start Time:\t{}", format_local_time(&status["startTime"]));
+    if status.start_time.is_some() {
+        put!(page, 0, "Start Time:\t{}", format_local_time(&status.start_time));
     }
-    page.write_labels_and_annotations(pod);
-    page.write_status(pod);
-    if !metadata["deletionTimestamp"].is_null() {
-        let grace = value_text(&metadata["deletionGracePeriodSeconds"]);
-        put!(page, 0, "Termination Grace Period:\t{grace}s");
+    page.write_labels_and_annotations(metadata);
+    page.write_status(metadata, text(&status.phase));
+    if metadata.deletion_timestamp.is_some() {
+        let grace = metadata.deletion_grace_period_seconds.map(|seconds| seconds.to_string());
+        put!(page, 0, "Termination Grace Period:\t{}s", text(&grace));
     }
-    write_reason_and_message(page, 0, status);
-    write_seccomp_profile(page, 0, &spec["securityContext"]);
-    put!(page, 0, "IP:\t{}", value_text(&status["podIP"]));
-    let addresses = items(&status["podIPs"]);
+    page.write_reason_and_message(0, &status.reason, &status.message);
+    if let Some(context) = &spec.security_context {
+        write_seccomp_profile(page, 0, &context.seccomp_profile);
+    }
+    put!(page, 0, "IP:\t{}", text(&status.pod_ip));
+    let addresses = items(&status.pod_ips);
     put!(page, 0, "IPs:{}", if addresses.is_empty() { "\t<none>" } else { "" });
     for address in addresses {
-        put!(page, 1, "IP:\t{}", value_text(&address["ip"]));
+        put!(page, 1, "IP:\t{}", address.ip);
     }
-    page.write_controlling_owner(pod);
-    if let Some(node) = status["nominatedNodeName"].as_str().filter(|node| !node.is_empty()) {
-        put!(page, 0, "NominatedNodeName:\t{node}");
+    page.write_controlling_owner(metadata);
+    page.write_if_some(0, "NominatedNodeName", non_empty(&status.nominated_node_name));
+    if let Some(resources) = &spec.resources {
+        page.write_resources(0, "Limits", &resources.limits);
+        page.write_resources(0, "Requests", &resources.requests);
     }
-    page.write_resources(0, "Limits", &spec["resources"]["limits"]);
-    page.write_resources(0, "Requests", &spec["resources"]["requests"]);
-    if !items(&spec["initContainers"]).is_empty() {
-        let states = Some((pod, "initContainerStatuses"));
-        write_containers(page, "", "Init Containers", &spec["initContainers"], states);
-    }
-    write_containers(page, "", "Containers", &spec["containers"], Some((pod, "containerStatuses")));
-    if !items(&spec["ephemeralContainers"]).is_empty() {
-        let states = Some((pod, "ephemeralContainerStatuses"));
-        write_containers(page, "", "Ephemeral Containers", &spec["ephemeralContainers"], states);
-    }
-    write_readiness_gates_and_conditions(page, pod);
+    write_all_containers(page, &pod, &status);
+    write_readiness_gates_and_conditions(page, spec, &status);
     write_volumes(page, "", spec);
-    put!(page, 0, "QoS Class:\t{}", value_text(&status["qosClass"]));
-    page.write_labels("", "Node-Selectors", &spec["nodeSelector"]);
+    put!(page, 0, "QoS Class:\t{}", text(&status.qos_class));
+    page.write_labels("", "Node-Selectors", &spec.node_selector);
     write_tolerations(page, "", spec);
     write_topology_spread(page, "", spec);
 }
 
-fn write_readiness_gates_and_conditions(page: &mut Page, pod: &Value) {
-    let conditions = items(&pod["status"]["conditions"]);
-    let gates = items(&pod["spec"]["readinessGates"]);
+fn write_all_containers(page: &mut Page, pod: &Pod, status: &PodStatus) {
+    let spec = skiff_api::pod::spec(pod);
+    let init_containers = items(&spec.init_containers);
+    if !init_containers.is_empty() {
+        let parent = ContainerParent::Pod { pod, statuses: items(&status.init_container_statuses) };
+        write_containers(page, "Init Containers", init_containers, parent);
+    }
+
+    let parent = ContainerParent::Pod { pod, statuses: items(&status.container_statuses) };
+    write_containers(page, "Containers", &spec.containers, parent);
+
+    let ephemeral_containers: Vec<Container> =
+        items(&spec.ephemeral_containers).iter().map(ephemeral_as_container).collect();
+    if !ephemeral_containers.is_empty() {
+        let statuses = items(&status.ephemeral_container_statuses);
+        let parent = ContainerParent::Pod { pod, statuses };
+        write_containers(page, "Ephemeral Containers", &ephemeral_containers, parent);
+    }
+}
+
+fn write_readiness_gates_and_conditions(page: &mut Page, spec: &PodSpec, status: &PodStatus) {
+    let conditions = items(&status.conditions);
+    let gates = items(&spec.readiness_gates);
     if !gates.is_empty() {
         put!(page, 0, "Readiness Gates:");
         put!(page, 1, "Type\tStatus");
         for gate in gates {
-            let kind = &gate["conditionType"];
-            let condition = conditions.iter().find(|condition| condition["type"] == *kind);
-            let status =
-                condition.map_or("<none>".into(), |condition| value_text(&condition["status"]));
-            put!(page, 1, "{} \t{status} ", value_text(kind));
+            let kind = &gate.condition_type;
+            let condition = conditions.iter().find(|condition| condition.type_ == *kind);
+            let status = condition.map_or("<none>", |condition| condition.status.as_str());
+            put!(page, 1, "{kind} \t{status} ");
         }
     }
     if !conditions.is_empty() {
         put!(page, 0, "Conditions:");
         put!(page, 1, "Type\tStatus");
         for condition in conditions {
-            put!(
-                page,
-                1,
-                "{} \t{} ",
-                value_text(&condition["type"]),
-                value_text(&condition["status"])
-            );
+            put!(page, 1, "{} \t{} ", condition.type_, condition.status);
         }
     }
 }

@@ -2,12 +2,16 @@
 //! A description is still useful without these objects, so a failed read returns `None` instead of
 //! an error.
 
-use serde_json::Value;
+use k8s_openapi::Resource;
+use k8s_openapi::api::core::v1::Event;
+use serde::de::DeserializeOwned;
+use skiff_api::meta;
 
 use super::super::events::last_seen;
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::discover::percent_encode;
+use crate::skiffctl::shared::discover::{Kind, percent_encode};
 use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::typed::{self, text};
 
 /// The object that is being described, and the session for reading related objects.
 pub(super) struct RelatedObjects<'a> {
@@ -15,46 +19,70 @@ pub(super) struct RelatedObjects<'a> {
     pub(super) found: &'a FoundObject,
 }
 
+/// Selects the objects of a list.
+pub(super) enum Filter<'a> {
+    All,
+    /// The objects that match this label selector.
+    Labels(&'a str),
+    /// The objects that match this field selector.
+    Fields(&'a str),
+}
+
 impl RelatedObjects<'_> {
-    /// Lists the objects of the type `resource` in the described object's namespace. If the
-    /// described object has no namespace, lists them in all namespaces. Returns `None` if the
-    /// request fails.
-    pub(super) async fn list(&self, resource: &str, query: &str) -> Option<Vec<Value>> {
-        let kind = self.session.kinds().await.ok()?.find(resource).ok()?;
-        let namespace = self.found.object["metadata"]["namespace"].as_str();
-        let list = self.session.get(&(kind.path(namespace) + query)).await.ok()?;
-        Some(target::into_list_items(list))
+    /// Lists objects in the described object's namespace. If the described object has no namespace,
+    /// lists them in all namespaces.
+    pub(super) async fn list<T>(&self, filter: Filter<'_>) -> Option<Vec<T>>
+    where
+        T: Resource + DeserializeOwned,
+    {
+        self.list_in_namespace(self.namespace(), filter).await
     }
 
-    /// Lists the pods that match a label selector. Returns `None` if they cannot be read.
-    pub(super) async fn list_matching_pods(&self, selector: &Value) -> Option<Vec<Value>> {
-        let selector = target::selector_text(selector)?;
-        self.list("pods", &format!("?labelSelector={}", percent_encode(&selector))).await
+    /// Lists objects in `namespace`, or in all namespaces if `namespace` is `None`.
+    pub(super) async fn list_in_namespace<T>(
+        &self,
+        namespace: Option<&str>,
+        filter: Filter<'_>,
+    ) -> Option<Vec<T>>
+    where
+        T: Resource + DeserializeOwned,
+    {
+        let path = Kind::built_in(T::API_VERSION, T::KIND)?.path(namespace);
+        let query = match filter {
+            Filter::All => String::new(),
+            Filter::Labels(selector) => format!("?labelSelector={}", percent_encode(selector)),
+            Filter::Fields(selector) => format!("?fieldSelector={}", percent_encode(selector)),
+        };
+        let list = self.session.get(&format!("{path}{query}")).await.ok()?;
+        Some(target::into_list_items(list).iter().filter_map(typed::decode_or_warn).collect())
     }
 
-    /// Lists the Events of the described object, oldest first. Returns `None` if they cannot be
-    /// read.
-    pub(super) async fn list_events(&self) -> Option<Vec<Value>> {
-        let metadata = &self.found.object["metadata"];
-        let name = metadata["name"].as_str()?;
-        let uid = metadata["uid"].as_str()?;
-        let kind = self.session.kinds().await.ok()?.find("events.v1").ok()?;
+    /// Lists the Events of the described object, oldest first.
+    pub(super) async fn list_events(&self) -> Option<Vec<Event>> {
+        let kind = &self.found.kind.kind;
+        let name = self.found.name();
+        let uid = meta::uid(&self.found.object);
+        if uid.is_empty() {
+            return None;
+        }
         // The Events of a cluster-scoped object are stored in the namespace `default`.
-        let namespace = metadata["namespace"].as_str().unwrap_or("default");
-        let selector =
-            format!("involvedObject.name={name},involvedObject.kind={}", self.found.kind.kind);
-        let path =
-            format!("{}?fieldSelector={}", kind.path(Some(namespace)), percent_encode(&selector));
-        let mut events = target::into_list_items(self.session.get(&path).await.ok()?);
+        let namespace = self.namespace().unwrap_or("default");
+        let selector = format!("involvedObject.name={name},involvedObject.kind={kind}");
+        let mut events: Vec<Event> =
+            self.list_in_namespace(Some(namespace), Filter::Fields(&selector)).await?;
         // Skip the Events of earlier objects with the same name. In the Events of a node, a kubelet
         // writes the node's name into the UID field, so accept the name too.
         events.retain(|event| {
-            let involved_uid = event["involvedObject"]["uid"].as_str().unwrap_or_default();
+            let involved_uid = text(&event.involved_object.uid);
             involved_uid.is_empty()
                 || involved_uid == uid
-                || (self.found.kind.kind == "Node" && involved_uid == name)
+                || (kind == "Node" && involved_uid == name)
         });
         events.sort_by_key(last_seen);
         Some(events)
+    }
+
+    fn namespace(&self) -> Option<&str> {
+        Some(meta::namespace(&self.found.object)).filter(|namespace| !namespace.is_empty())
     }
 }

@@ -1,103 +1,110 @@
-//! The `describe` output for workloads, PodDisruptionBudgets and HorizontalPodAutoscalers. It shows
-//! the desired state and the current state of their pods.
+//! The `describe` output for workloads and PodDisruptionBudgets. It shows the desired state and the
+//! current state of their pods.
 
-use jiff::Timestamp;
-use serde_json::Value;
-use skiff_api::table::human_duration;
-use skiff_api::untyped::items;
-
-use super::page::{
-    Page, format_bool, format_local_time, format_selector, join_or_none, put, value_text,
-    value_text_or,
+use k8s_openapi::api::apps::v1::{
+    DaemonSet, Deployment, ReplicaSet, ReplicaSetCondition, ReplicaSetSpec, ReplicaSetStatus,
+    StatefulSet,
 };
+use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ReplicationController};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, Time};
+use skiff_api::table::human_duration;
+
+use super::format::{
+    bracketed, format_bool, format_int_or_string, format_local_time, format_selector, join_or_none,
+    key_value_pairs, or_unset, value_of,
+};
+use super::page::{Page, put};
 use super::pod_spec::write_pod_template;
-use super::related::RelatedObjects;
+use super::related::{Filter, RelatedObjects};
+use super::volume::requested_storage;
+use crate::skiffctl::shared::target;
+use crate::skiffctl::shared::typed::{items, non_empty, text};
 
-/// The fields that are shown as columns in the table of a workload's conditions.
-const CONDITION_COLUMNS: [&str; 3] = ["type", "status", "reason"];
-
-fn integer_or_zero(value: &Value) -> i64 {
-    value.as_i64().unwrap_or(0)
-}
+/// The titles of the columns in the table of a workload's conditions.
+const CONDITION_TITLES: [&str; 3] = ["Type", "Status", "Reason"];
 
 pub(super) async fn describe_deployment(
     page: &mut Page,
-    deployment: &Value,
+    deployment: Deployment,
     related: &RelatedObjects<'_>,
 ) {
-    let spec = &deployment["spec"];
-    let status = &deployment["status"];
-    page.write_name_and_namespace(deployment);
-    page.write_creation_time(deployment);
-    page.write_labels_and_annotations(deployment);
-    put!(page, 0, "Selector:\t{}", format_selector(&spec["selector"]));
+    let metadata = deployment.metadata;
+    let spec = deployment.spec.unwrap_or_default();
+    let status = deployment.status.unwrap_or_default();
+    page.write_name_and_namespace(&metadata);
+    page.write_creation_time(&metadata);
+    page.write_labels_and_annotations(&metadata);
+    put!(page, 0, "Selector:\t{}", format_selector(Some(&spec.selector)));
     put!(
         page,
         0,
         "Replicas:\t{} desired | {} updated | {} total | {} available | {} unavailable",
-        spec["replicas"].as_i64().unwrap_or(1),
-        integer_or_zero(&status["updatedReplicas"]),
-        integer_or_zero(&status["replicas"]),
-        integer_or_zero(&status["availableReplicas"]),
-        integer_or_zero(&status["unavailableReplicas"])
+        spec.replicas.unwrap_or(1),
+        status.updated_replicas.unwrap_or(0),
+        status.replicas.unwrap_or(0),
+        status.available_replicas.unwrap_or(0),
+        status.unavailable_replicas.unwrap_or(0)
     );
-    put!(page, 0, "StrategyType:\t{}", value_text(&spec["strategy"]["type"]));
-    put!(page, 0, "MinReadySeconds:\t{}", integer_or_zero(&spec["minReadySeconds"]));
-    let rolling = &spec["strategy"]["rollingUpdate"];
-    if rolling.is_object() {
-        let unavailable = value_text(&rolling["maxUnavailable"]);
-        let surge = value_text(&rolling["maxSurge"]);
+    let strategy = spec.strategy.unwrap_or_default();
+    put!(page, 0, "StrategyType:\t{}", text(&strategy.type_));
+    put!(page, 0, "MinReadySeconds:\t{}", spec.min_ready_seconds.unwrap_or(0));
+    if let Some(rolling) = &strategy.rolling_update {
+        let unavailable =
+            rolling.max_unavailable.as_ref().map(format_int_or_string).unwrap_or_default();
+        let surge = rolling.max_surge.as_ref().map(format_int_or_string).unwrap_or_default();
         put!(page, 0, "RollingUpdateStrategy:\t{unavailable} max unavailable, {surge} max surge");
     }
-    write_pod_template(page, &spec["template"]);
-    page.write_conditions(deployment, &CONDITION_COLUMNS);
-    let all_replica_sets = related.list("replicasets.apps", "").await.unwrap_or_default();
-    let (old, new) = format_old_and_new_replica_sets(deployment, &all_replica_sets);
+    write_pod_template(page, spec.template);
+    let conditions = status.conditions.into_iter().flatten();
+    let rows = conditions
+        .map(|condition| [condition.type_, condition.status, condition.reason.unwrap_or_default()]);
+    page.write_conditions(CONDITION_TITLES, rows);
+    let all_replica_sets: Vec<ReplicaSet> = related.list(Filter::All).await.unwrap_or_default();
     if !all_replica_sets.is_empty() {
-        put!(page, 0, "OldReplicaSets:\t{old}");
-        put!(page, 0, "NewReplicaSet:\t{new}");
+        write_old_and_new_replica_sets(page, &metadata, &all_replica_sets);
     }
 }
 
-/// Formats the ReplicaSets of a Deployment. Returns one text for the old ReplicaSets, and one text
-/// for the current ReplicaSet.
-fn format_old_and_new_replica_sets(deployment: &Value, sets: &[Value]) -> (String, String) {
+fn write_old_and_new_replica_sets(page: &mut Page, deployment: &ObjectMeta, sets: &[ReplicaSet]) {
     const REVISION: &str = "deployment.kubernetes.io/revision";
-    let uid = &deployment["metadata"]["uid"];
-    let owned = sets.iter().filter(|set| {
-        items(&set["metadata"]["ownerReferences"]).iter().any(|owner| owner["uid"] == *uid)
-    });
-    let revision = |object: &Value| value_text(&object["metadata"]["annotations"][REVISION]);
-    let current = revision(deployment);
-    let (new, old): (Vec<&Value>, Vec<&Value>) = owned.partition(|set| revision(set) == current);
-    let show = |sets: Vec<&Value>| {
-        let shown: Vec<String> = sets
-            .into_iter()
-            .map(|set| {
-                let name = value_text(&set["metadata"]["name"]);
-                let created = integer_or_zero(&set["status"]["replicas"]);
-                format!(
-                    "{name} ({created}/{} replicas created)",
-                    integer_or_zero(&set["spec"]["replicas"])
-                )
-            })
-            .collect();
-        join_or_none(&shown, ", ")
-    };
-    (show(old), show(new))
+    let current_revision = value_of(&deployment.annotations, REVISION);
+    let mut old = Vec::new();
+    let mut new = Vec::new();
+    for set in sets.iter().filter(|set| is_owned_by(&set.metadata, deployment)) {
+        let name = text(&set.metadata.name);
+        let created = set.status.as_ref().map_or(0, |status| status.replicas);
+        let desired = set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0);
+        let summary = format!("{name} ({created}/{desired} replicas created)");
+        if value_of(&set.metadata.annotations, REVISION) == current_revision {
+            new.push(summary);
+        } else {
+            old.push(summary);
+        }
+    }
+    put!(page, 0, "OldReplicaSets:\t{}", join_or_none(&old, ", "));
+    put!(page, 0, "NewReplicaSet:\t{}", join_or_none(&new, ", "));
+}
+
+fn is_owned_by(object: &ObjectMeta, owner: &ObjectMeta) -> bool {
+    items(&object.owner_references).iter().any(|reference| reference.uid == text(&owner.uid))
 }
 
 /// Writes how many of a workload's pods are in each phase.
-async fn write_pod_counts(page: &mut Page, object: &Value, related: &RelatedObjects<'_>) {
-    let Some(mut pods) = related.list_matching_pods(&object["spec"]["selector"]).await else {
+async fn write_pod_counts(
+    page: &mut Page,
+    workload: &ObjectMeta,
+    selector: &LabelSelector,
+    related: &RelatedObjects<'_>,
+) {
+    let selector = target::selector_text(selector);
+    let Some(mut pods) = related.list::<Pod>(Filter::Labels(&selector)).await else {
         put!(page, 0, "Pods Status:\terror in fetching pods");
         return;
     };
-    let uid = &object["metadata"]["uid"];
-    pods.retain(|pod| {
-        items(&pod["metadata"]["ownerReferences"]).iter().any(|owner| owner["uid"] == *uid)
-    });
-    let count = |phase: &str| pods.iter().filter(|pod| pod["status"]["phase"] == *phase).count();
+    pods.retain(|pod| is_owned_by(&pod.metadata, workload));
+    let count = |phase: &str| pods.iter().filter(|pod| skiff_api::pod::phase(pod) == phase).count();
     put!(
         page,
         0,
@@ -111,276 +118,209 @@ async fn write_pod_counts(page: &mut Page, object: &Value, related: &RelatedObje
 
 pub(super) async fn describe_replica_set(
     page: &mut Page,
-    replica_set: &Value,
+    replica_set: ReplicaSet,
     related: &RelatedObjects<'_>,
 ) {
-    page.write_name_and_namespace(replica_set);
-    put!(page, 0, "Selector:\t{}", format_selector(&replica_set["spec"]["selector"]));
-    page.write_labels_and_annotations(replica_set);
-    page.write_controlling_owner(replica_set);
-    let current = integer_or_zero(&replica_set["status"]["replicas"]);
-    let desired = replica_set["spec"]["replicas"].as_i64().unwrap_or(1);
-    put!(page, 0, "Replicas:\t{current} current / {desired} desired");
-    write_pod_counts(page, replica_set, related).await;
-    write_pod_template(page, &replica_set["spec"]["template"]);
-    page.write_conditions(replica_set, &CONDITION_COLUMNS);
+    let metadata = replica_set.metadata;
+    let spec = replica_set.spec.unwrap_or_default();
+    let status = replica_set.status.unwrap_or_default();
+    page.write_name_and_namespace(&metadata);
+    put!(page, 0, "Selector:\t{}", format_selector(Some(&spec.selector)));
+    page.write_labels_and_annotations(&metadata);
+    page.write_controlling_owner(&metadata);
+    let desired = spec.replicas.unwrap_or(1);
+    put!(page, 0, "Replicas:\t{} current / {desired} desired", status.replicas);
+    write_pod_counts(page, &metadata, &spec.selector, related).await;
+    write_pod_template(page, spec.template.unwrap_or_default());
+    let conditions = status.conditions.into_iter().flatten();
+    let rows = conditions
+        .map(|condition| [condition.type_, condition.status, condition.reason.unwrap_or_default()]);
+    page.write_conditions(CONDITION_TITLES, rows);
+}
+
+/// Converts the fields of a ReplicationController that [`describe_replica_set`] shows, because both
+/// kinds have the same page.
+pub(super) fn into_replica_set(controller: ReplicationController) -> ReplicaSet {
+    let spec = controller.spec.unwrap_or_default();
+    let status = controller.status.unwrap_or_default();
+    let conditions = status.conditions.into_iter().flatten().map(|condition| ReplicaSetCondition {
+        type_: condition.type_,
+        status: condition.status,
+        reason: condition.reason,
+        ..Default::default()
+    });
+    ReplicaSet {
+        metadata: controller.metadata,
+        spec: Some(ReplicaSetSpec {
+            replicas: spec.replicas,
+            selector: LabelSelector { match_labels: spec.selector, match_expressions: None },
+            template: spec.template,
+            ..Default::default()
+        }),
+        status: Some(ReplicaSetStatus {
+            replicas: status.replicas,
+            conditions: Some(conditions.collect()),
+            ..Default::default()
+        }),
+    }
 }
 
 pub(super) async fn describe_stateful_set(
     page: &mut Page,
-    stateful_set: &Value,
+    stateful_set: StatefulSet,
     related: &RelatedObjects<'_>,
 ) {
-    let spec = &stateful_set["spec"];
-    page.write_name_and_namespace(stateful_set);
-    page.write_creation_time(stateful_set);
-    put!(page, 0, "Selector:\t{}", format_selector(&spec["selector"]));
-    page.write_labels_and_annotations(stateful_set);
-    let desired = spec["replicas"].as_i64().unwrap_or(1);
-    put!(
-        page,
-        0,
-        "Replicas:\t{desired} desired | {} total",
-        integer_or_zero(&stateful_set["status"]["replicas"])
-    );
-    let strategy = &spec["updateStrategy"];
-    put!(page, 0, "Update Strategy:\t{}", value_text(&strategy["type"]));
-    if strategy["rollingUpdate"].is_object() {
-        put!(page, 1, "Partition:\t{}", integer_or_zero(&strategy["rollingUpdate"]["partition"]));
-        page.write_unless_null(1, "MaxUnavailable", &strategy["rollingUpdate"]["maxUnavailable"]);
+    let metadata = stateful_set.metadata;
+    let spec = stateful_set.spec.unwrap_or_default();
+    let status = stateful_set.status.unwrap_or_default();
+    page.write_name_and_namespace(&metadata);
+    page.write_creation_time(&metadata);
+    put!(page, 0, "Selector:\t{}", format_selector(Some(&spec.selector)));
+    page.write_labels_and_annotations(&metadata);
+    let desired = spec.replicas.unwrap_or(1);
+    put!(page, 0, "Replicas:\t{desired} desired | {} total", status.replicas);
+    let strategy = spec.update_strategy.unwrap_or_default();
+    put!(page, 0, "Update Strategy:\t{}", text(&strategy.type_));
+    if let Some(rolling) = &strategy.rolling_update {
+        put!(page, 1, "Partition:\t{}", rolling.partition.unwrap_or(0));
+        let unavailable = rolling.max_unavailable.as_ref().map(format_int_or_string);
+        page.write_if_some(1, "MaxUnavailable", unavailable);
     }
-    write_pod_counts(page, stateful_set, related).await;
-    write_pod_template(page, &spec["template"]);
-    let claims = items(&spec["volumeClaimTemplates"]);
+    write_pod_counts(page, &metadata, &spec.selector, related).await;
+    write_pod_template(page, spec.template);
+    let claims = spec.volume_claim_templates.unwrap_or_default();
     put!(page, 0, "Volume Claims:{}", if claims.is_empty() { "\t<none>" } else { "" });
     for claim in claims {
-        put!(page, 1, "Name:\t{}", value_text(&claim["metadata"]["name"]));
-        put!(page, 1, "StorageClass:\t{}", value_text(&claim["spec"]["storageClassName"]));
-        page.write_labels("  ", "Labels", &claim["metadata"]["labels"]);
-        page.write_labels("  ", "Annotations", &claim["metadata"]["annotations"]);
-        let size = &claim["spec"]["resources"]["requests"]["storage"];
-        put!(page, 1, "Capacity:\t{}", value_text_or(size, "<default>"));
-        put!(page, 1, "Access Modes:\t{}", value_text(&claim["spec"]["accessModes"]));
+        write_claim_template(page, claim);
     }
+}
+
+fn write_claim_template(page: &mut Page, claim: PersistentVolumeClaim) {
+    let metadata = claim.metadata;
+    let spec = claim.spec.unwrap_or_default();
+    put!(page, 1, "Name:\t{}", text(&metadata.name));
+    put!(page, 1, "StorageClass:\t{}", text(&spec.storage_class_name));
+    page.write_labels("  ", "Labels", &metadata.labels);
+    page.write_labels("  ", "Annotations", &metadata.annotations);
+    put!(page, 1, "Capacity:\t{}", requested_storage(&spec).unwrap_or("<default>"));
+    let access_modes = spec.access_modes.as_deref().map(bracketed);
+    put!(page, 1, "Access Modes:\t{}", text(&access_modes));
 }
 
 pub(super) async fn describe_daemon_set(
     page: &mut Page,
-    daemon_set: &Value,
+    daemon_set: DaemonSet,
     related: &RelatedObjects<'_>,
 ) {
-    let spec = &daemon_set["spec"];
-    let status = &daemon_set["status"];
-    page.write_name_and_namespace(daemon_set);
-    put!(page, 0, "Selector:\t{}", format_selector(&spec["selector"]));
-    put!(page, 0, "Node-Selector:\t{}", format_selector(&spec["template"]["spec"]["nodeSelector"]));
-    page.write_labels_and_annotations(daemon_set);
-    let counts = [
-        ("Desired Number of Nodes Scheduled", "desiredNumberScheduled"),
-        ("Current Number of Nodes Scheduled", "currentNumberScheduled"),
-        ("Number of Nodes Scheduled with Up-to-date Pods", "updatedNumberScheduled"),
-        ("Number of Nodes Scheduled with Available Pods", "numberAvailable"),
-        ("Number of Nodes Misscheduled", "numberMisscheduled"),
-    ];
-    for (title, field) in counts {
-        put!(page, 0, "{title}: {}", integer_or_zero(&status[field]));
-    }
-    write_pod_counts(page, daemon_set, related).await;
-    write_pod_template(page, &spec["template"]);
+    let metadata = daemon_set.metadata;
+    let spec = daemon_set.spec.unwrap_or_default();
+    let status = daemon_set.status.unwrap_or_default();
+    page.write_name_and_namespace(&metadata);
+    put!(page, 0, "Selector:\t{}", format_selector(Some(&spec.selector)));
+    let node_labels = spec.template.spec.as_ref().map(|pod| key_value_pairs(&pod.node_selector));
+    put!(page, 0, "Node-Selector:\t{}", join_or_none(items(&node_labels), ","));
+    page.write_labels_and_annotations(&metadata);
+    let updated = status.updated_number_scheduled.unwrap_or(0);
+    let available = status.number_available.unwrap_or(0);
+    put!(page, 0, "Desired Number of Nodes Scheduled: {}", status.desired_number_scheduled);
+    put!(page, 0, "Current Number of Nodes Scheduled: {}", status.current_number_scheduled);
+    put!(page, 0, "Number of Nodes Scheduled with Up-to-date Pods: {updated}");
+    put!(page, 0, "Number of Nodes Scheduled with Available Pods: {available}");
+    put!(page, 0, "Number of Nodes Misscheduled: {}", status.number_misscheduled);
+    write_pod_counts(page, &metadata, &spec.selector, related).await;
+    write_pod_template(page, spec.template);
 }
 
-pub(super) fn describe_job(page: &mut Page, job: &Value) {
-    let spec = &job["spec"];
-    let status = &job["status"];
-    page.write_name_and_namespace(job);
-    put!(page, 0, "Selector:\t{}", format_selector(&spec["selector"]));
-    page.write_labels_and_annotations(job);
-    page.write_controlling_owner(job);
-    put!(page, 0, "Parallelism:\t{}", value_text_or(&spec["parallelism"], "<unset>"));
-    put!(page, 0, "Completions:\t{}", value_text_or(&spec["completions"], "<unset>"));
-    page.write_if_some(0, "Completion Mode", spec["completionMode"].as_str());
-    put!(page, 0, "Suspend:\t{}", spec["suspend"] == true);
-    page.write_unless_null(0, "Backoff Limit", &spec["backoffLimit"]);
-    page.write_unless_null(0, "TTL Seconds After Finished", &spec["ttlSecondsAfterFinished"]);
-    if !status["startTime"].is_null() {
-        put!(page, 0, "Start Time:\t{}", format_local_time(&status["startTime"]));
+pub(super) fn describe_job(page: &mut Page, job: Job) {
+    let metadata = job.metadata;
+    let spec = job.spec.unwrap_or_default();
+    let status = job.status.unwrap_or_default();
+    page.write_name_and_namespace(&metadata);
+    put!(page, 0, "Selector:\t{}", format_selector(spec.selector.as_ref()));
+    page.write_labels_and_annotations(&metadata);
+    page.write_controlling_owner(&metadata);
+    write_parallelism_and_completions(page, &spec);
+    page.write_if_some(0, "Completion Mode", spec.completion_mode.as_ref());
+    put!(page, 0, "Suspend:\t{}", spec.suspend.unwrap_or(false));
+    page.write_if_some(0, "Backoff Limit", spec.backoff_limit);
+    page.write_if_some(0, "TTL Seconds After Finished", spec.ttl_seconds_after_finished);
+    if status.start_time.is_some() {
+        put!(page, 0, "Start Time:\t{}", format_local_time(&status.start_time));
     }
-    if !status["completionTime"].is_null() {
-        put!(page, 0, "Completed At:\t{}", format_local_time(&status["completionTime"]));
-        if let Some(seconds) = seconds_between(&status["startTime"], &status["completionTime"]) {
-            put!(page, 0, "Duration:\t{}", human_duration(seconds));
-        }
+    if status.completion_time.is_some() {
+        put!(page, 0, "Completed At:\t{}", format_local_time(&status.completion_time));
     }
-    if !spec["activeDeadlineSeconds"].is_null() {
-        put!(page, 0, "Active Deadline Seconds:\t{}s", value_text(&spec["activeDeadlineSeconds"]));
+    if let (Some(Time(start)), Some(Time(end))) = (&status.start_time, &status.completion_time) {
+        put!(page, 0, "Duration:\t{}", human_duration(end.duration_since(*start).as_secs()));
     }
-    let ready = status["ready"].as_i64().map_or(String::new(), |ready| format!(" ({ready} Ready)"));
+    write_active_deadline(page, &spec);
+    let ready = status.ready.map(|ready| format!(" ({ready} Ready)")).unwrap_or_default();
     put!(
         page,
         0,
         "Pods Statuses:\t{} Active{ready} / {} Succeeded / {} Failed",
-        integer_or_zero(&status["active"]),
-        integer_or_zero(&status["succeeded"]),
-        integer_or_zero(&status["failed"])
+        status.active.unwrap_or(0),
+        status.succeeded.unwrap_or(0),
+        status.failed.unwrap_or(0)
     );
-    if spec["completionMode"] == "Indexed" {
-        put!(
-            page,
-            0,
-            "Completed Indexes:\t{}",
-            value_text_or(&status["completedIndexes"], "<none>")
-        );
+    if text(&spec.completion_mode) == "Indexed" {
+        let indexes = non_empty(&status.completed_indexes).unwrap_or("<none>");
+        put!(page, 0, "Completed Indexes:\t{indexes}");
     }
-    write_pod_template(page, &spec["template"]);
+    write_pod_template(page, spec.template);
 }
 
-fn seconds_between(start: &Value, end: &Value) -> Option<i64> {
-    let parse = |value: &Value| value.as_str()?.parse::<Timestamp>().ok();
-    Some(parse(end)?.duration_since(parse(start)?).as_secs())
+pub(super) fn describe_cron_job(page: &mut Page, cron_job: CronJob) {
+    let metadata = cron_job.metadata;
+    let spec = cron_job.spec.unwrap_or_default();
+    let status = cron_job.status.unwrap_or_default();
+    page.write_name_and_namespace(&metadata);
+    page.write_labels_and_annotations(&metadata);
+    put!(page, 0, "Schedule:\t{}", spec.schedule);
+    page.write_if_some(0, "Time Zone", spec.time_zone.as_ref());
+    put!(page, 0, "Concurrency Policy:\t{}", text(&spec.concurrency_policy));
+    put!(page, 0, "Suspend:\t{}", format_bool(spec.suspend.unwrap_or(false)));
+    let successful_limit = or_unset(spec.successful_jobs_history_limit);
+    let failed_limit = or_unset(spec.failed_jobs_history_limit);
+    let deadline = or_unset(spec.starting_deadline_seconds.map(|seconds| format!("{seconds}s")));
+    put!(page, 0, "Successful Job History Limit:\t{successful_limit}");
+    put!(page, 0, "Failed Job History Limit:\t{failed_limit}");
+    put!(page, 0, "Starting Deadline Seconds:\t{deadline}");
+    let job_spec = spec.job_template.spec.unwrap_or_default();
+    let selector = job_spec.selector.as_ref().map(|selector| format_selector(Some(selector)));
+    put!(page, 0, "Selector:\t{}", or_unset(selector));
+    write_parallelism_and_completions(page, &job_spec);
+    write_active_deadline(page, &job_spec);
+    write_pod_template(page, job_spec.template);
+    put!(page, 0, "Last Schedule Time:\t{}", format_local_time(&status.last_schedule_time));
+    let active_jobs: Vec<String> =
+        items(&status.active).iter().map(|job| text(&job.name).to_owned()).collect();
+    put!(page, 0, "Active Jobs:\t{}", join_or_none(&active_jobs, ", "));
 }
 
-pub(super) fn describe_cron_job(page: &mut Page, cron_job: &Value) {
-    let spec = &cron_job["spec"];
-    let status = &cron_job["status"];
-    page.write_name_and_namespace(cron_job);
-    page.write_labels_and_annotations(cron_job);
-    put!(page, 0, "Schedule:\t{}", value_text(&spec["schedule"]));
-    page.write_if_some(0, "Time Zone", spec["timeZone"].as_str());
-    put!(page, 0, "Concurrency Policy:\t{}", value_text(&spec["concurrencyPolicy"]));
-    put!(page, 0, "Suspend:\t{}", format_bool(&spec["suspend"]));
-    let limits = [
-        ("Successful Job History Limit", "successfulJobsHistoryLimit", ""),
-        ("Failed Job History Limit", "failedJobsHistoryLimit", ""),
-        ("Starting Deadline Seconds", "startingDeadlineSeconds", "s"),
-    ];
-    for (title, field, unit) in limits {
-        let value = spec[field].as_i64().map_or("<unset>".into(), |value| format!("{value}{unit}"));
-        put!(page, 0, "{title}:\t{value}");
-    }
-    let job_spec = &spec["jobTemplate"]["spec"];
-    put!(
-        page,
-        0,
-        "Selector:\t{}",
-        if job_spec["selector"].is_null() {
-            "<unset>".into()
-        } else {
-            format_selector(&job_spec["selector"])
-        }
-    );
-    put!(page, 0, "Parallelism:\t{}", value_text_or(&job_spec["parallelism"], "<unset>"));
-    put!(page, 0, "Completions:\t{}", value_text_or(&job_spec["completions"], "<unset>"));
-    if !job_spec["activeDeadlineSeconds"].is_null() {
-        put!(
-            page,
-            0,
-            "Active Deadline Seconds:\t{}s",
-            value_text(&job_spec["activeDeadlineSeconds"])
-        );
-    }
-    write_pod_template(page, &job_spec["template"]);
-    put!(page, 0, "Last Schedule Time:\t{}", format_local_time(&status["lastScheduleTime"]));
-    let active: Vec<String> =
-        items(&status["active"]).iter().map(|job| value_text(&job["name"])).collect();
-    put!(page, 0, "Active Jobs:\t{}", join_or_none(&active, ", "));
+fn write_parallelism_and_completions(page: &mut Page, spec: &JobSpec) {
+    put!(page, 0, "Parallelism:\t{}", or_unset(spec.parallelism));
+    put!(page, 0, "Completions:\t{}", or_unset(spec.completions));
 }
 
-pub(super) fn describe_disruption_budget(page: &mut Page, budget: &Value) {
-    let spec = &budget["spec"];
-    let status = &budget["status"];
-    page.write_name_and_namespace(budget);
-    for (title, field) in [("Min available", "minAvailable"), ("Max unavailable", "maxUnavailable")]
-    {
-        page.write_unless_null(0, title, &spec[field]);
+fn write_active_deadline(page: &mut Page, spec: &JobSpec) {
+    if let Some(seconds) = spec.active_deadline_seconds {
+        put!(page, 0, "Active Deadline Seconds:\t{seconds}s");
     }
-    put!(page, 0, "Selector:\t{}", format_selector(&spec["selector"]));
+}
+
+pub(super) fn describe_disruption_budget(page: &mut Page, budget: PodDisruptionBudget) {
+    let spec = budget.spec.unwrap_or_default();
+    let status = budget.status.unwrap_or_default();
+    page.write_name_and_namespace(&budget.metadata);
+    let min_available = spec.min_available.as_ref().map(format_int_or_string);
+    let max_unavailable = spec.max_unavailable.as_ref().map(format_int_or_string);
+    page.write_if_some(0, "Min available", min_available);
+    page.write_if_some(0, "Max unavailable", max_unavailable);
+    put!(page, 0, "Selector:\t{}", format_selector(spec.selector.as_ref()));
     put!(page, 0, "Status:");
-    let counts = [
-        ("Allowed disruptions", "disruptionsAllowed"),
-        ("Current", "currentHealthy"),
-        ("Desired", "desiredHealthy"),
-        ("Total", "expectedPods"),
-    ];
-    for (title, field) in counts {
-        put!(page, 2, "{title}:\t{}", integer_or_zero(&status[field]));
-    }
-}
-
-pub(super) fn describe_autoscaler(page: &mut Page, autoscaler: &Value) {
-    let spec = &autoscaler["spec"];
-    let status = &autoscaler["status"];
-    page.write_name_and_namespace(autoscaler);
-    page.write_labels_and_annotations(autoscaler);
-    page.write_creation_time(autoscaler);
-    let target = &spec["scaleTargetRef"];
-    put!(page, 0, "Reference:\t{}/{}", value_text(&target["kind"]), value_text(&target["name"]));
-    put!(page, 0, "Metrics:\t( current / target )");
-    for (index, metric) in items(&spec["metrics"]).iter().enumerate() {
-        let (title, current, target) =
-            metric_title_and_values(metric, &status["currentMetrics"][index]);
-        put!(page, 1, "{title}:\t{current} / {target}");
-    }
-    put!(page, 0, "Min replicas:\t{}", value_text_or(&spec["minReplicas"], "<unset>"));
-    put!(page, 0, "Max replicas:\t{}", value_text(&spec["maxReplicas"]));
-    for (title, field) in [("Scale Up", "scaleUp"), ("Scale Down", "scaleDown")] {
-        let rules = &spec["behavior"][field];
-        if !rules.is_object() {
-            continue;
-        }
-        put!(page, 0, "{title}:");
-        if let Some(window) = rules["stabilizationWindowSeconds"].as_i64() {
-            put!(page, 1, "Stabilization Window: {window} seconds");
-        }
-        put!(page, 1, "Select Policy: {}", value_text_or(&rules["selectPolicy"], "Max"));
-        put!(page, 1, "Policies:");
-        for policy in items(&rules["policies"]) {
-            let kind = value_text(&policy["type"]);
-            let value = value_text(&policy["value"]);
-            put!(
-                page,
-                2,
-                "- Type: {kind}\tValue: {value}\tPeriod: {} seconds",
-                value_text(&policy["periodSeconds"])
-            );
-        }
-    }
-    let kind = value_text(&target["kind"]);
-    let current = integer_or_zero(&status["currentReplicas"]);
-    let desired = integer_or_zero(&status["desiredReplicas"]);
-    put!(page, 0, "{kind} pods:\t{current} current / {desired} desired");
-    let columns = ["type", "status", "reason", "message"];
-    page.write_conditions(autoscaler, &columns);
-}
-
-/// Returns the title, the current value and the target of an autoscaler's metric, in this order.
-fn metric_title_and_values(metric: &Value, current: &Value) -> (String, String, String) {
-    let kind = value_text(&metric["type"]);
-    let field = format!(
-        "{}{}",
-        kind[..kind.len().min(1)].to_lowercase(),
-        kind.get(1..).unwrap_or_default()
-    );
-    let metric_spec = &metric[&field];
-    let now = &current[&field]["current"];
-    let percent = |value: &Value| value.as_i64().map(|value| format!("{value}%"));
-    let value = |value: &Value| {
-        let fields = ["averageValue", "value"];
-        fields.iter().find_map(|field| value[*field].as_str().map(str::to_owned))
-    };
-    let target =
-        percent(&metric_spec["target"]["averageUtilization"]).or(value(&metric_spec["target"]));
-    let now = match percent(&now["averageUtilization"]) {
-        Some(share) => Some(format!("{share} ({})", value_text(&now["averageValue"]))),
-        None => value(now),
-    };
-    let title = match metric_spec["name"].as_str() {
-        Some(name) if metric_spec["target"]["averageUtilization"].is_null() => {
-            format!("resource {name} on pods")
-        }
-        Some(name) => format!("resource {name} on pods  (as a percentage of request)"),
-        None => {
-            format!("{:?} on {}", value_text(&metric_spec["metric"]["name"]), kind.to_lowercase())
-        }
-    };
-    (title, now.unwrap_or_else(|| "<unknown>".into()), target.unwrap_or_else(|| "<unset>".into()))
+    put!(page, 2, "Allowed disruptions:\t{}", status.disruptions_allowed);
+    put!(page, 2, "Current:\t{}", status.current_healthy);
+    put!(page, 2, "Desired:\t{}", status.desired_healthy);
+    put!(page, 2, "Total:\t{}", status.expected_pods);
 }

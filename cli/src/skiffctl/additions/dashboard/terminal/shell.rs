@@ -12,8 +12,9 @@ use tokio_util::io::StreamReader;
 
 use super::emulator::Size;
 use crate::skiffctl::shared::connect::Session;
+use crate::skiffctl::shared::errors;
 use crate::skiffctl::shared::process::{ConnectionBroken, ContainerProcess};
-use crate::skiffctl::shared::{errors, streams};
+use crate::skiffctl::shared::streams::{self, Input};
 
 /// Starts bash if the image has it, and otherwise sh.
 ///
@@ -41,7 +42,7 @@ pub(super) async fn run(
     output_tx: DuplexStream,
 ) -> anyhow::Result<Status> {
     let command = ["sh", "-c", START_SCRIPT];
-    let params = streams::attach_params(&target.container, true, true);
+    let params = streams::attach_params(&target.container, Input::Terminal);
     let process =
         ContainerProcess::open(session, &target.namespace, &target.pod, &command, &params).await?;
 
@@ -55,8 +56,7 @@ pub(super) async fn run(
         let size = *size_rx.borrow_and_update();
         Some((TerminalSize { width: size.columns, height: size.rows }, size_rx))
     });
-    let status = process.run(StreamReader::new(input), sizes, output_tx, tokio::io::sink()).await?;
-    Ok(serde_json::from_value(status)?)
+    process.run(None, StreamReader::new(input), sizes, output_tx, tokio::io::sink()).await
 }
 
 /// Returns a sentence for the user about the `outcome` of [`run`]. `screen` is the terminal's text.
