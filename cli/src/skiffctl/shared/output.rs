@@ -12,7 +12,7 @@ use skiff_api::jsonpath::Template;
 use skiff_api::meta;
 
 use super::discover::Kind;
-use super::go_template;
+use super::{go_template, tabs};
 pub(crate) use crate::console::escape_controls;
 use crate::console::write_raw;
 
@@ -231,28 +231,16 @@ fn parse_custom_columns_file(text: &str) -> anyhow::Result<Vec<(String, Template
 
 /// Formats rows as aligned columns, separated by three spaces.
 pub(crate) fn align_columns(rows: &[Vec<String>]) -> String {
-    let rows: Vec<Vec<Cow<'_, str>>> =
-        rows.iter().map(|row| row.iter().map(|cell| escape_controls(cell)).collect()).collect();
-    let mut widths: Vec<usize> = Vec::new();
-    for row in &rows {
-        for (index, cell) in row.iter().enumerate() {
-            let width = cell.chars().count();
-            match widths.get_mut(index) {
-                Some(widest) => *widest = (*widest).max(width),
-                None => widths.push(width),
-            }
-        }
+    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
+    let mut table = Vec::new();
+    for row in rows {
+        let mut cells: Vec<Cow<'_, str>> = row.iter().map(|cell| escape_controls(cell)).collect();
+        // Fill up a short row, because it would otherwise end the columns that it lacks.
+        cells.resize(columns, Cow::Borrowed(""));
+        table.push(cells);
     }
     let mut text = String::new();
-    for row in &rows {
-        let mut line = String::new();
-        for (index, cell) in row.iter().enumerate() {
-            line.push_str(cell);
-            if index + 1 < row.len() {
-                let gap = widths[index] + 3 - cell.chars().count();
-                line.extend(std::iter::repeat_n(' ', gap));
-            }
-        }
+    for line in tabs::align_cells(&table, 3) {
         text.push_str(line.trim_end());
         text.push('\n');
     }
@@ -289,6 +277,16 @@ mod tests {
             vec!["b".into(), String::new()],
         ];
         assert_eq!(align_columns(&rows), "NAME          AGE\na-long-name   5m\nb\n");
+    }
+
+    #[test]
+    fn neither_a_short_row_nor_a_line_break_ends_a_column() {
+        let rows = [
+            vec!["a".into(), "b\nc".into(), "d".into()],
+            vec!["long".into()],
+            vec!["e".into(), "f".into(), "g".into()],
+        ];
+        assert_eq!(align_columns(&rows), "a      b\nc   d\nlong\ne      f     g\n");
     }
 
     #[test]

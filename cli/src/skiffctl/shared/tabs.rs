@@ -1,51 +1,40 @@
-//! Aligns text into columns at its tabs ("elastic tab stops"). kubectl does the same with Go's
-//! `text/tabwriter`.
+//! Aligns text into columns ("elastic tab stops"), as kubectl does with Go's `text/tabwriter`.
 //!
-//! The text before a tab is a cell. It forms a column with the cells at the same position in the
-//! neighbouring lines.
+//! A cell forms a column with the cells at the same position in the neighbouring lines. The last
+//! cell of a line belongs to no column.
 
-/// The number of spaces between a column's longest cell and the next column.
-const PADDING: usize = 2;
+use std::io::Write as _;
 
-/// Replaces each tab with enough spaces to align the columns.
+use tabwriter::TabWriter;
+
+/// Replaces each tab with enough spaces to align the columns, two spaces apart.
 pub(crate) fn align(text: &str) -> String {
-    let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split('\t').collect()).collect();
-    let mut aligned = String::with_capacity(text.len() * 2);
-    align_block(&lines, &mut Vec::new(), &mut aligned);
-    aligned
+    let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split('\t').collect()).collect();
+    align_cells(&rows, 2).into_iter().map(|line| line + "\n").collect()
 }
 
-/// Appends the aligned `lines` to `text`. `widths` contains the widths of the first columns, which
-/// are already known. Each recursive call measures one more column.
-fn align_block(lines: &[Vec<&str>], widths: &mut Vec<usize>, text: &mut String) {
-    let column = widths.len();
-    let has_column = |line: &Vec<&str>| column + 1 < line.len();
-    let mut remaining = lines;
-    while let Some(start) = remaining.iter().position(has_column) {
-        write_padded_lines(&remaining[..start], widths, text);
-        remaining = &remaining[start..];
-        let end = remaining.iter().position(|line| !has_column(line)).unwrap_or(remaining.len());
-        let widest = remaining[..end].iter().map(|line| line[column].chars().count()).max();
-        widths.push(widest.unwrap_or(0) + PADDING);
-        align_block(&remaining[..end], widths, text);
-        widths.pop();
-        remaining = &remaining[end..];
+/// Formats each row as one line. `padding` is the number of spaces between a column's longest cell
+/// and the next column.
+///
+/// In kubectl, every character has the width 1. But `TabWriter` measures how wide a terminal shows
+/// a character, so it would indent differently after Chinese text, for example. It therefore aligns
+/// a placeholder for each character, and the real characters are filled in afterwards.
+pub(super) fn align_cells(rows: &[Vec<impl AsRef<str>>], padding: usize) -> Vec<String> {
+    let mut writer = TabWriter::new(Vec::<u8>::new()).minwidth(0).padding(padding);
+    for row in rows {
+        let placeholders = row.iter().map(|cell| "x".repeat(cell.as_ref().chars().count()));
+        // Writing to a `Vec` cannot fail.
+        let _ = writeln!(writer, "{}", placeholders.collect::<Vec<_>>().join("\t"));
     }
-    write_padded_lines(remaining, widths, text);
-}
+    let layout = writer.into_inner().unwrap_or_default();
 
-fn write_padded_lines(lines: &[Vec<&str>], widths: &[usize], text: &mut String) {
-    for line in lines {
-        for (index, cell) in line.iter().enumerate() {
-            text.push_str(cell);
-            if index + 1 < line.len() {
-                let width = widths.get(index).copied().unwrap_or(0);
-                let gap = width.saturating_sub(cell.chars().count());
-                text.extend(std::iter::repeat_n(' ', gap));
-            }
-        }
-        text.push('\n');
+    let mut lines = Vec::new();
+    for (row, positions) in rows.iter().zip(layout.split(|byte| *byte == b'\n')) {
+        let mut characters = row.iter().flat_map(|cell| cell.as_ref().chars());
+        let fill = |position: &u8| if *position == b' ' { Some(' ') } else { characters.next() };
+        lines.push(positions.iter().filter_map(fill).collect::<String>());
     }
+    lines
 }
 
 #[cfg(test)]
@@ -59,10 +48,17 @@ mod tests {
             ("a\tb\nplain\nccccc\td\n", "a  b\nplain\nccccc  d\n"),
             ("Labels:\ta=b\n\tc=d\n", "Labels:  a=b\n         c=d\n"),
             ("  x\ty\tz\n  long\tyyy\tz\n  s\tt\n", "  x     y    z\n  long  yyy  z\n  s     t\n"),
+            ("\ta\n\nb\t\n", "  a\n\nb  \n"),
             ("", ""),
         ];
         for (text, expected) in cases {
             assert_eq!(align(text), expected, "{text:?}");
         }
+    }
+
+    #[test]
+    fn every_character_has_the_same_width() {
+        let text = "日本\ta\ne\u{301}\tb\nx y\tc\n";
+        assert_eq!(align(text), "日本   a\ne\u{301}   b\nx y  c\n");
     }
 }
