@@ -82,7 +82,7 @@ async fn write_objects_before_and_after_apply(
             continue;
         }
         let during = || FailedOperation(format!("error when comparing {:?}", manifest.source));
-        let kind = manifest.kind(session, false).await?;
+        let kind = manifest.kind(session).await?;
         let explain = |error| manifest.origin.add_manifest_hint_to_error(error);
         let namespace = target::namespace_of(session, &kind, &manifest.object).map_err(explain)?;
         let name = manifest.object["metadata"]["name"].as_str().unwrap_or_default().to_owned();

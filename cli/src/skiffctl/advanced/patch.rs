@@ -11,7 +11,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::api_status_of;
 use crate::skiffctl::shared::manifest;
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::target::{self, FoundObject, ObjectSource};
 use crate::skiffctl::shared::write::{
     JSON_PATCH, MERGE_PATCH, ResultPrinter, STRATEGIC_MERGE_PATCH, field_manager_query,
 };
@@ -73,7 +73,8 @@ pub(crate) async fn run(session: &Session, args: PatchArgs) -> anyhow::Result<()
         );
     }
     let report = ResultPrinter::new(&args.write)?;
-    for mut found in target::find_objects(session, &args.targets, &args.select, args.local).await? {
+    let source = ObjectSource::from_local_flag(args.local);
+    for mut found in target::find_objects(session, &args.targets, &args.select, source).await? {
         let path = found.subresource_path(args.subresource.as_deref());
         if args.subresource.is_some() && !args.local {
             found.object = session.get(&path).await?;

@@ -55,7 +55,7 @@ pub(crate) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
         + args.validate.field_validation();
     let mut to_recreate = Vec::new();
     for manifest in manifest::load(session, &args.files).await? {
-        let kind = manifest.kind(session, false).await?;
+        let kind = manifest.kind(session).await?;
         let manifest::Manifest { source, mut object, origin } = manifest;
         let namespace = target::namespace_of(session, &kind, &object)
             .map_err(|error| origin.add_manifest_hint_to_error(error))?;

@@ -19,6 +19,7 @@ use crate::skiffctl::shared::discover::{Kind, percent_encode};
 use crate::skiffctl::shared::errors::{
     Failures, api_status_of, is_forbidden_or_unsupported, is_not_found,
 };
+use crate::skiffctl::shared::output::{AsList, Format};
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::{duration, target};
 
@@ -75,8 +76,7 @@ pub(crate) async fn run(session: &Session, args: WaitArgs) -> anyhow::Result<()>
         .map(|text| parse_wait_goal(text))
         .collect::<anyhow::Result<Vec<_>>>()?;
     let limit = duration::parse_timeout(&args.timeout)?;
-    let format =
-        args.output.as_deref().map(crate::skiffctl::shared::output::Format::parse).transpose()?;
+    let format = args.output.as_deref().map(Format::parse).transpose()?;
     let checks_once = limit.is_zero();
     let limit = if checks_once { SINGLE_CHECK_TIMEOUT } else { limit };
     let deadline = skiff_util::clock::after(tokio::time::Instant::now(), limit);
@@ -105,7 +105,8 @@ pub(crate) async fn run(session: &Session, args: WaitArgs) -> anyhow::Result<()>
             };
             match reached {
                 Ok(Ok(Some(live_object))) => match &format {
-                    Some(format) => format.print(vec![(object.kind.clone(), live_object)], true)?,
+                    Some(format) => format
+                        .print(vec![(object.kind.clone(), live_object)], AsList::UnlessSingle)?,
                     None => println!("{} condition met", object.kind.type_and_name(&object.name)),
                 },
                 Ok(Ok(None)) | Err(_) => return Err(timeout_error()),

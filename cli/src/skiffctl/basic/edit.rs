@@ -13,7 +13,7 @@ use crate::skiffctl::args::{ValidateArgs, WriteObjectArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::{self, FailedOperation};
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::target::{self, FoundObject, ObjectSource};
 use crate::skiffctl::shared::write::{self, ResultPrinter};
 use crate::skiffctl::shared::{manifest, output};
 
@@ -49,7 +49,7 @@ pub(crate) async fn run(session: &Session, args: EditArgs) -> anyhow::Result<()>
         session,
         &args.targets,
         &args.select.select_all_if_no_name_given(),
-        false,
+        ObjectSource::Server,
     )
     .await?;
     if originals.is_empty() {

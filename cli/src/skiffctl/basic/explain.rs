@@ -150,7 +150,8 @@ fn append_field_list(
         ));
         text.push_str(&render_enum_values(field, level));
         if recursive {
-            append_field_list(schemas, schema_of_nested_fields(schemas, field), true, &path, text);
+            let nested = schema_of_nested_fields(schemas, field);
+            append_field_list(schemas, nested, recursive, &path, text);
         } else {
             let description = field_description(schemas, field);
             let description =

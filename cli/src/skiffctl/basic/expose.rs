@@ -8,7 +8,7 @@ use skiff_api::untyped::{Place as _, items};
 use crate::skiffctl::args::{DryRun, FileArgs, WriteObjectArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target;
+use crate::skiffctl::shared::target::{self, ObjectSource};
 use crate::skiffctl::shared::write::{ResultPrinter, create};
 
 /// The arguments of `skiffctl expose`.
@@ -73,7 +73,8 @@ pub(crate) async fn run(session: &Session, args: ExposeArgs) -> anyhow::Result<(
     let report = ResultPrinter::new(&args.write)?;
     let services = session.kinds().await?.find("services")?;
     let select = SelectArgs::from_files(&args.files);
-    for found in target::find_objects(session, &args.targets, &select, false).await? {
+    for found in target::find_objects(session, &args.targets, &select, ObjectSource::Server).await?
+    {
         let mut service = plan_service(&args, &found.object, found.name())?;
         if let Some(namespace) = session.global.given_namespace() {
             service.put(&["metadata", "namespace"], namespace);
@@ -220,12 +221,12 @@ mod tests {
     use crate::skiffctl::args::Cli;
     use crate::skiffctl::verbs::Command;
 
-    fn plan_service_with_flags(flags: &str, object: Value) -> Result<Value, String> {
+    fn plan_service_with_flags(flags: &str, object: Value) -> anyhow::Result<Value> {
         let line = format!("skiffctl expose deploy web {flags}");
         let Command::Expose(args) = Cli::parse_from(line.split_whitespace()).command else {
             panic!("not expose")
         };
-        plan_service(&args, &object, "web").map_err(|error| error.to_string())
+        plan_service(&args, &object, "web")
     }
 
     #[test]
@@ -259,11 +260,13 @@ mod tests {
         assert!(
             plan_service_with_flags("", json!({"spec": {"selector": {"matchLabels": {"a": "b"}}}}))
                 .unwrap_err()
+                .to_string()
                 .contains("port")
         );
         assert!(
             plan_service_with_flags("--port 1", json!({"spec": {}}))
                 .unwrap_err()
+                .to_string()
                 .contains("--selector")
         );
     }

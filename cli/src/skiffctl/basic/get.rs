@@ -16,7 +16,7 @@ use tokio::io::AsyncWriteExt;
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::{Kind, percent_encode};
 use crate::skiffctl::shared::errors::{Failures, is_not_found};
-use crate::skiffctl::shared::output::{self, Format, cell_text, table_cell};
+use crate::skiffctl::shared::output::{self, AsList, Format, cell_text, table_cell};
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target::{self, Target};
 
@@ -199,7 +199,8 @@ async fn print_objects(
     // An empty list is printed, but a missing object is not.
     let prints_nothing = objects.is_empty() && (is_single_object || args.ignore_not_found);
     if !prints_nothing {
-        format.print(objects, is_single_object)?;
+        let as_list = if is_single_object { AsList::UnlessSingle } else { AsList::Always };
+        format.print(objects, as_list)?;
     }
     failures.into_result()
 }
@@ -486,7 +487,7 @@ impl WatchPrinter<'_> {
                 if self.args.output_watch_events {
                     object = json!({"type": event, "object": object});
                 }
-                self.format.print(vec![(self.kind.clone(), object)], true)?;
+                self.format.print(vec![(self.kind.clone(), object)], AsList::UnlessSingle)?;
             }
             return Ok(());
         };

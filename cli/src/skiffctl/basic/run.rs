@@ -118,7 +118,7 @@ pub(crate) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit
     if let Some(namespace) = session.global.given_namespace() {
         pod.put(&["metadata", "namespace"], namespace);
     }
-    let kind = session.kind_of(&pod, true).await?;
+    let kind = Kind::built_in_for_object(&pod)?;
     let report = ResultPrinter::new(&args.write)?;
     let namespace = &session.namespace;
     let created = write::create(session, &args.write, "run", &kind, namespace, pod).await?;
@@ -132,7 +132,7 @@ pub(crate) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit
         if let Some(namespace) = session.global.given_namespace() {
             service.put(&["metadata", "namespace"], namespace);
         }
-        let services = session.kind_of(&service, true).await?;
+        let services = Kind::built_in_for_object(&service)?;
         let service =
             write::create(session, &args.write, "run", &services, namespace, service).await?;
         report.print_result(&services, service.clone(), "created")?;

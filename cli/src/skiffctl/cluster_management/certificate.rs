@@ -10,7 +10,7 @@ use skiff_api::untyped::Place as _;
 use crate::skiffctl::args::FileArgs;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target;
+use crate::skiffctl::shared::target::{self, ObjectSource};
 
 const CSR_RESOURCE: &str = "certificatesigningrequests.certificates.k8s.io";
 
@@ -41,9 +41,8 @@ pub(crate) async fn run(session: &Session, args: CertificateArgs) -> anyhow::Res
         if name.contains('/') { name.clone() } else { format!("{CSR_RESOURCE}/{name}") }
     };
     let words: Vec<String> = args.names.iter().map(with_resource_type).collect();
-    for mut found in
-        target::find_objects(session, &words, &SelectArgs::from_files(&args.files), false).await?
-    {
+    let select = SelectArgs::from_files(&args.files);
+    for mut found in target::find_objects(session, &words, &select, ObjectSource::Server).await? {
         let display_name = found.type_and_name();
         let path = found.path() + "/approval";
         ensure!(

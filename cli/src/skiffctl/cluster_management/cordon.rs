@@ -8,7 +8,7 @@ use skiff_api::untyped::Place as _;
 use crate::skiffctl::args::{DryRun, WriteObjectArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::select::{SelectArgs, Selector};
-use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::target::{self, FoundObject, ObjectSource};
 use crate::skiffctl::shared::write::{dry_run_suffix, remove_field, update};
 
 /// The arguments of `skiffctl cordon` and `skiffctl uncordon`.
@@ -24,21 +24,28 @@ pub(crate) struct CordonArgs {
     dry_run: DryRun,
 }
 
+/// Whether the scheduler may put new pods on a node.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Scheduling {
+    Enabled,
+    Disabled,
+}
+
 pub(crate) async fn cordon(session: &Session, args: CordonArgs) -> anyhow::Result<()> {
-    cordon_or_uncordon_nodes(session, &args, true).await
+    cordon_or_uncordon_nodes(session, &args, Scheduling::Disabled).await
 }
 
 pub(crate) async fn uncordon(session: &Session, args: CordonArgs) -> anyhow::Result<()> {
-    cordon_or_uncordon_nodes(session, &args, false).await
+    cordon_or_uncordon_nodes(session, &args, Scheduling::Enabled).await
 }
 
 async fn cordon_or_uncordon_nodes(
     session: &Session,
     args: &CordonArgs,
-    unschedulable: bool,
+    scheduling: Scheduling,
 ) -> anyhow::Result<()> {
     for node in find_nodes(session, &args.nodes, &args.selector).await? {
-        set_unschedulable(session, &node, unschedulable, args.dry_run).await?;
+        set_scheduling(session, &node, scheduling, args.dry_run).await?;
     }
     Ok(())
 }
@@ -60,22 +67,22 @@ pub(crate) async fn find_nodes(
     } else {
         names.iter().map(with_resource_type).collect()
     };
-    let found =
-        target::find_objects(session, &words, &SelectArgs::from_label_selector(selector), false)
-            .await?;
+    let select = SelectArgs::from_label_selector(selector);
+    let found = target::find_objects(session, &words, &select, ObjectSource::Server).await?;
     if let Some(other) = found.iter().find(|found| found.kind.plural_with_group() != "nodes") {
         bail!("{} is not a node", other.type_and_name());
     }
     Ok(found)
 }
 
-/// Cordons a node if `unschedulable` is true, and uncordons it otherwise. Prints the result.
-pub(crate) async fn set_unschedulable(
+/// Cordons or uncordons a node, and prints the result.
+pub(super) async fn set_scheduling(
     session: &Session,
     node: &FoundObject,
-    unschedulable: bool,
+    scheduling: Scheduling,
     dry_run: DryRun,
 ) -> anyhow::Result<()> {
+    let unschedulable = scheduling == Scheduling::Disabled;
     let outcome = if unschedulable { "cordoned" } else { "uncordoned" };
     if (node.object["spec"]["unschedulable"] == true) == unschedulable {
         println!("{} already {outcome}{}", node.type_and_name(), dry_run_suffix(dry_run));

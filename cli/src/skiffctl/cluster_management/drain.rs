@@ -17,7 +17,7 @@ use skiff_api::meta;
 use skiff_api::pod::is_terminal_phase;
 use skiff_api::untyped::{Place as _, items};
 
-use super::cordon;
+use super::cordon::{self, Scheduling};
 use crate::skiffctl::additions::volume;
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::args::DryRun;
@@ -79,7 +79,7 @@ pub(crate) async fn run(session: &Session, args: DrainArgs) -> anyhow::Result<()
     args.pod_selector.to_label_selector().context("invalid --pod-selector")?;
     let nodes = cordon::find_nodes(session, &args.nodes, &args.selector).await?;
     for node in &nodes {
-        cordon::set_unschedulable(session, node, true, args.dry_run).await?;
+        cordon::set_scheduling(session, node, Scheduling::Disabled, args.dry_run).await?;
     }
     let mut failures = Failures::default();
     for node in &nodes {
@@ -298,14 +298,12 @@ mod tests {
     use crate::skiffctl::args::Cli;
     use crate::skiffctl::verbs::Command;
 
-    fn count_planned_evictions(flags: &str, pods: &[Value]) -> Result<usize, String> {
+    fn count_planned_evictions(flags: &str, pods: &[Value]) -> anyhow::Result<usize> {
         let line = format!("skiffctl drain n {flags}");
         let Command::Drain(args) = Cli::parse_from(line.split_whitespace()).command else {
             panic!("not drain")
         };
-        plan_evictions(pods, &args)
-            .map(|plan| plan.pods_to_evict.len())
-            .map_err(|error| error.to_string())
+        Ok(plan_evictions(pods, &args)?.pods_to_evict.len())
     }
 
     #[test]
@@ -343,7 +341,9 @@ mod tests {
             let pods: Vec<Value> = pods.into_iter().cloned().collect();
             match (count_planned_evictions(flags, &pods), expected) {
                 (Ok(count), Ok(expected)) => assert_eq!(count, expected, "{flags}"),
-                (Err(message), Err(expected)) => assert!(message.contains(expected), "{message}"),
+                (Err(error), Err(expected)) => {
+                    assert!(error.to_string().contains(expected), "{error}")
+                }
                 other => panic!("{flags}: {other:?}"),
             }
         }

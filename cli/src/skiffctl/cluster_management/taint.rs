@@ -9,7 +9,7 @@ use crate::skiffctl::args::WriteObjectArgs;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target;
+use crate::skiffctl::shared::target::{self, ObjectSource};
 use crate::skiffctl::shared::write::{ResultPrinter, update};
 
 /// The valid effects of a taint.
@@ -48,8 +48,13 @@ pub(crate) async fn run(session: &Session, args: TaintArgs) -> anyhow::Result<()
     let changes = parse_taint_changes(&args.words[first_taint..])?;
     let report = ResultPrinter::new(&args.write)?;
     let mut failures = Failures::default();
-    for found in
-        target::find_objects(session, &args.words[..first_taint], &args.select, false).await?
+    for found in target::find_objects(
+        session,
+        &args.words[..first_taint],
+        &args.select,
+        ObjectSource::Server,
+    )
+    .await?
     {
         if found.kind.kind != "Node" {
             bail!("invalid resource type {}, only node is supported", found.kind.plural);

@@ -8,7 +8,7 @@ use skiff_api::untyped::Place as _;
 use crate::skiffctl::args::WriteObjectArgs;
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target;
+use crate::skiffctl::shared::target::{self, ObjectSource};
 use crate::skiffctl::shared::write::{ResultPrinter, create};
 
 /// The arguments of `skiffctl autoscale`.
@@ -45,7 +45,9 @@ pub(crate) struct AutoscaleArgs {
 pub(crate) async fn run(session: &Session, args: AutoscaleArgs) -> anyhow::Result<()> {
     let report = ResultPrinter::new(&args.write)?;
     let kind = session.kinds().await?.find("horizontalpodautoscalers.v2.autoscaling")?;
-    for workload in target::find_objects(session, &args.targets, &args.select, false).await? {
+    for workload in
+        target::find_objects(session, &args.targets, &args.select, ObjectSource::Server).await?
+    {
         if !workload.kind.subresources.iter().any(|subresource| subresource == "scale") {
             bail!("cannot autoscale a {}: it has no number of replicas", workload.kind.kind);
         }

@@ -11,7 +11,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::duration;
 use crate::skiffctl::shared::errors::{Failures, is_conflict};
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::target::{self, FoundObject, ObjectSource};
 use crate::skiffctl::shared::write::{
     MAX_WRITE_ATTEMPTS, MERGE_PATCH, ResultPrinter, field_manager_query,
 };
@@ -49,7 +49,8 @@ pub(crate) async fn run(session: &Session, args: ScaleArgs) -> anyhow::Result<()
     let report = ResultPrinter::new(&args.write)?;
     let mut failures = Failures::default();
     let select = args.select.allow_filters_with_all_flag().match_selector_against_manifests();
-    let objects = target::find_objects(session, &args.targets, &select, false).await?;
+    let objects =
+        target::find_objects(session, &args.targets, &select, ObjectSource::Server).await?;
     if objects.is_empty() {
         bail!("no objects passed to scale; check the selector and the namespace");
     }

@@ -138,9 +138,10 @@ type Candidate = (String, String);
 enum CompletionSource {
     Words(Vec<Candidate>),
     Types,
-    /// The names of the objects of a resource type. If the `bool` is true, each name gets the
-    /// prefix `TYPE/`.
-    Names(String, bool),
+    /// The names of the objects of a resource type.
+    Names(String),
+    /// The objects of a resource type, each as `TYPE/NAME`.
+    NamesWithType(String),
     Contexts,
 }
 
@@ -212,9 +213,9 @@ impl<'a> PartialCommandLine<'a> {
     fn plan_completion(&self, current: &str) -> CompletionSource {
         if let Some(flag) = &self.flag_awaiting_value {
             return match flag.as_str() {
-                "namespace" => CompletionSource::Names("namespaces".into(), false),
+                "namespace" => CompletionSource::Names("namespaces".into()),
                 "context" => CompletionSource::Contexts,
-                "node" => CompletionSource::Names("nodes".into(), false),
+                "node" => CompletionSource::Names("nodes".into()),
                 _ => CompletionSource::Words(self.possible_flag_values(flag)),
             };
         }
@@ -252,14 +253,14 @@ impl<'a> PartialCommandLine<'a> {
                 if first.is_none() =>
             {
                 match current.split_once('/') {
-                    Some((kind, _)) => CompletionSource::Names(kind.into(), true),
-                    None => CompletionSource::Names("pods".into(), false),
+                    Some((kind, _)) => CompletionSource::NamesWithType(kind.into()),
+                    None => CompletionSource::Names("pods".into()),
                 }
             }
             ["cordon" | "uncordon" | "drain"] | ["top", "node"] => {
-                CompletionSource::Names("nodes".into(), false)
+                CompletionSource::Names("nodes".into())
             }
-            ["service"] => CompletionSource::Names("services".into(), false),
+            ["service"] => CompletionSource::Names("services".into()),
             ["config", "use-context" | "delete-context" | "rename-context" | "get-contexts"] => {
                 CompletionSource::Contexts
             }
@@ -268,10 +269,10 @@ impl<'a> PartialCommandLine<'a> {
                 | "taint" | "scale" | "autoscale" | "expose" | "wait" | "rollout" | "set",
                 ..,
             ] => match (current.split_once('/'), first) {
-                (Some((kind, _)), _) => CompletionSource::Names(kind.into(), true),
+                (Some((kind, _)), _) => CompletionSource::NamesWithType(kind.into()),
                 (None, None) => CompletionSource::Types,
                 (None, Some(kind)) if kind.contains('/') => CompletionSource::Types,
-                (None, Some(kind)) => CompletionSource::Names(kind.clone(), false),
+                (None, Some(kind)) => CompletionSource::Names(kind.clone()),
             },
             _ => CompletionSource::Words(Vec::new()),
         }
@@ -311,7 +312,7 @@ async fn fetch_shell_completions(
             let contexts = file.map(|file| file.contexts).unwrap_or_default();
             contexts.into_iter().map(|context| plain(context.name)).collect()
         }
-        CompletionSource::Names(type_name, has_type_prefix) => {
+        CompletionSource::Names(type_name) | CompletionSource::NamesWithType(type_name) => {
             let kind = session.kinds().await?.find(type_name)?;
             let found = target::list_objects_matching_selectors(
                 session,
@@ -320,7 +321,8 @@ async fn fetch_shell_completions(
                 &SelectArgs::default(),
             )
             .await?;
-            let prefix = if *has_type_prefix { format!("{type_name}/") } else { String::new() };
+            let has_type_prefix = matches!(wanted, CompletionSource::NamesWithType(_));
+            let prefix = if has_type_prefix { format!("{type_name}/") } else { String::new() };
             let safe = found.iter().filter(|found| is_plain_shell_word(found.name()));
             safe.map(|found| plain(format!("{prefix}{}", found.name()))).collect()
         }
@@ -357,18 +359,19 @@ mod tests {
 
     #[test]
     fn the_line_decides_what_is_wanted() {
-        let names = |kind: &str, typed| CompletionSource::Names(kind.into(), typed);
+        let names = |kind: &str| CompletionSource::Names(kind.into());
+        let names_with_type = |kind: &str| CompletionSource::NamesWithType(kind.into());
         let cases = [
             ("get ", CompletionSource::Types),
             ("get po", CompletionSource::Types),
-            ("get pods ", names("pods", false)),
-            ("get pods a ", names("pods", false)),
-            ("get pods/", names("pods", true)),
-            ("-n web logs ", names("pods", false)),
-            ("logs deploy/", names("deploy", true)),
-            ("get pods -n ", names("namespaces", false)),
+            ("get pods ", names("pods")),
+            ("get pods a ", names("pods")),
+            ("get pods/", names_with_type("pods")),
+            ("-n web logs ", names("pods")),
+            ("logs deploy/", names_with_type("deploy")),
+            ("get pods -n ", names("namespaces")),
             ("rollout status ", CompletionSource::Types),
-            ("drain ", names("nodes", false)),
+            ("drain ", names("nodes")),
             ("config use-context ", CompletionSource::Contexts),
         ];
         for (line, expected) in cases {

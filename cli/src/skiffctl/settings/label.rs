@@ -10,7 +10,7 @@ use crate::skiffctl::args::WriteObjectArgs;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target;
+use crate::skiffctl::shared::target::{self, ObjectSource};
 use crate::skiffctl::shared::write::{ResultPrinter, update};
 
 /// The arguments of `skiffctl label`.
@@ -65,7 +65,8 @@ pub(crate) async fn update_labels_or_annotations(
     }
     let report = ResultPrinter::new(&args.write)?;
     let mut failures = Failures::default();
-    let objects = target::find_objects(session, &targets, &args.select, args.local).await?;
+    let source = ObjectSource::from_local_flag(args.local);
+    let objects = target::find_objects(session, &targets, &args.select, source).await?;
     let version = target::check_resource_version_flag(args.resource_version.as_deref(), &objects)?;
     let several = objects.len() > 1 || args.select.has_selector_or_all();
     for mut found in objects {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::io;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::discover::{Kind, Kinds};
+use super::errors::{Advice, Unanswered};
 use super::{duration, kubeconfig, origin, request};
 use crate::console::{Style, print_styled_error};
 use crate::skiffctl::args::{DryRun, GlobalArgs};
@@ -40,10 +41,10 @@ pub(crate) struct Session {
     /// The dry-run mode, which applies to every request of the command.
     dry_run: DryRun,
     /// The server's address and the credentials, or the reason why they could not be loaded.
-    config: Result<kube::Config, String>,
+    config: Result<kube::Config, Arc<anyhow::Error>>,
     /// The HTTP client. It is built only when the first request is sent, so that `completion` and
     /// `--local` work without a login.
-    client: OnceLock<Result<Client, String>>,
+    client: OnceLock<Result<Client, Arc<anyhow::Error>>>,
     kinds: tokio::sync::OnceCell<Kinds>,
     /// The resource types from the CRDs in the manifests that were read so far. The server may not
     /// know these types yet.
@@ -87,7 +88,7 @@ impl Session {
                 .unwrap_or("default")
                 .to_owned(),
             dry_run,
-            config: opened.map_err(|error| format!("{error:#}")),
+            config: opened.map_err(Arc::new),
             client: OnceLock::new(),
             kinds: tokio::sync::OnceCell::new(),
             kinds_from_crds: Mutex::default(),
@@ -102,7 +103,7 @@ impl Session {
         let mut global = self.global.clone();
         global.namespace = None;
         let namespace = if namespace.is_empty() { self.namespace.as_str() } else { namespace };
-        let fresh = Self::new(&global, dry_run, self.config.clone().map_err(anyhow::Error::msg));
+        let fresh = Self::new(&global, dry_run, self.config().cloned());
         Self { namespace: namespace.to_owned(), client: self.client.clone(), ..fresh }
     }
 
@@ -129,13 +130,17 @@ impl Session {
     }
 
     fn get_or_build_client(&self) -> anyhow::Result<&Client> {
-        let config = self.config.as_ref().map_err(|why| anyhow!("{why}"))?;
-        let build = || kubeconfig::build_client(config).map_err(|error| format!("{error:#}"));
-        self.client.get_or_init(build).as_ref().map_err(|why| anyhow!("{why}"))
+        let config = self.config()?;
+        let client = self.client.get_or_init(|| kubeconfig::build_client(config).map_err(Arc::new));
+        client.as_ref().map_err(|error| anyhow!("{error:#}"))
+    }
+
+    fn config(&self) -> anyhow::Result<&kube::Config> {
+        self.config.as_ref().map_err(|error| anyhow!("{error:#}"))
     }
 
     pub(crate) fn server_url(&self) -> anyhow::Result<&http::Uri> {
-        self.config.as_ref().map(|config| &config.cluster_url).map_err(|why| anyhow!("{why}"))
+        Ok(&self.config()?.cluster_url)
     }
 
     /// Returns `true` if `--warnings-as-errors` is set and the server has sent a warning.
@@ -148,28 +153,13 @@ impl Session {
         self.kinds.get_or_try_init(|| Kinds::discover_resource_types(self)).await
     }
 
-    /// Returns the resource type of an object. If `local` is set, the server is not contacted, and
-    /// only built-in types are known. Otherwise the session also remembers each CRD that it sees
+    /// Returns the resource type of an object. The session also remembers each CRD that it sees
     /// here. Later objects can then have the CRD's kind.
-    pub(crate) async fn kind_of(&self, object: &Value, local: bool) -> anyhow::Result<Kind> {
-        if !local {
-            let served = self.kinds().await?;
-            let mut from_crds = self.kinds_from_crds.lock();
-            from_crds.0.extend(Kind::defined_by_crd(object));
-            return served
-                .find_for_object(object)
-                .or_else(|_| from_crds.find_for_object(object))
-                .cloned();
-        }
-        let text = |key: &str| object[key].as_str().unwrap_or_default();
-        let api_version = text("apiVersion");
-        let kind = text("kind");
-        Kind::built_in(api_version, kind).with_context(|| {
-            format!(
-                "no matches for kind {kind:?} in version {api_version:?}; without the server, \
-                 only built-in kinds are known"
-            )
-        })
+    pub(crate) async fn kind_of(&self, object: &Value) -> anyhow::Result<Kind> {
+        let served = self.kinds().await?;
+        let mut from_crds = self.kinds_from_crds.lock();
+        from_crds.0.extend(Kind::defined_by_crd(object));
+        served.find_for_object(object).or_else(|_| from_crds.find_for_object(object)).cloned()
     }
 
     /// Sends a request and returns its JSON response.
@@ -335,7 +325,7 @@ impl Session {
     fn explain_request_error(&self, error: kube::Error) -> anyhow::Error {
         if let kube::Error::Api(status) = &error {
             let config = self.config.as_ref().ok().filter(|_| status.code == 401);
-            let advice = config.and_then(kubeconfig::expiry_advice).map(super::errors::Advice);
+            let advice = config.and_then(kubeconfig::expiry_advice).map(Advice);
             let error = anyhow::Error::from(error);
             return match advice {
                 Some(advice) => error.context(advice),
@@ -346,16 +336,14 @@ impl Session {
         let cause = root_cause(&error);
         let is_connection_refused =
             cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused);
-        let problem = match cause.to_string().contains("invalid peer certificate") {
-            true => "has a certificate that is not trusted",
-            false => "does not answer; is it running?",
-        };
-        let message = format!(
-            "the server {} {problem} ({})",
-            server.trim_end_matches('/'),
-            if is_connection_refused { "connection refused".into() } else { cause.to_string() }
-        );
-        super::errors::Unanswered(message).into()
+        let server = server.trim_end_matches('/').to_owned();
+        let cause =
+            if is_connection_refused { "connection refused".to_owned() } else { cause.to_string() };
+        // The layers of the HTTP client hide the type of rustls' error, so only its text is known.
+        if cause.contains("invalid peer certificate") {
+            return Unanswered::UntrustedCertificate { server, cause }.into();
+        }
+        Unanswered::Unreachable { server, cause }.into()
     }
 }
 

@@ -81,6 +81,18 @@ impl Kind {
         })
     }
 
+    /// Looks up the type of an object in the built-in catalogue. Fails if the type is not built in.
+    pub(crate) fn built_in_for_object(object: &Value) -> anyhow::Result<Self> {
+        let api_version = string_or_empty(&object["apiVersion"]);
+        let kind = string_or_empty(&object["kind"]);
+        Self::built_in(&api_version, &kind).with_context(|| {
+            format!(
+                "no matches for kind {kind:?} in version {api_version:?}; without the server, \
+                 only built-in kinds are known"
+            )
+        })
+    }
+
     /// Returns the resource types that a CRD defines, one for each version. The list is empty if
     /// `object` is not a CRD.
     pub(crate) fn defined_by_crd(object: &Value) -> Vec<Self> {

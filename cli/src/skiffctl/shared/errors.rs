@@ -16,8 +16,12 @@ pub(crate) struct Advice(pub(crate) String);
 
 /// A request has got no response from the server. A write may still have taken effect.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct Unanswered(pub(crate) String);
+pub(crate) enum Unanswered {
+    #[error("the server {server} does not answer; is it running? ({cause})")]
+    Unreachable { server: String, cause: String },
+    #[error("the server {server} has a certificate that is not trusted ({cause})")]
+    UntrustedCertificate { server: String, cause: String },
+}
 
 /// An error that makes the process exit with a code other than 1. If `message` is empty, nothing is
 /// printed.

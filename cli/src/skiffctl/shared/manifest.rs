@@ -30,12 +30,16 @@ pub(crate) struct Manifest {
 impl Manifest {
     /// Returns the object's resource type, as [`Session::kind_of`] does. If the kind is unknown,
     /// the error also gives the line in the file and a suggestion.
-    pub(crate) async fn kind(&self, session: &Session, local: bool) -> anyhow::Result<Kind> {
-        let served = if local { None } else { Some(session.kinds().await?) };
-        session.kind_of(&self.object, local).await.map_err(|error| match served {
-            Some(served) => self.origin.explain_unknown_kind(error, &self.object, &served.0),
-            None => self.origin.add_manifest_hint_to_error(error),
-        })
+    pub(crate) async fn kind(&self, session: &Session) -> anyhow::Result<Kind> {
+        let served = session.kinds().await?;
+        let kind = session.kind_of(&self.object).await;
+        kind.map_err(|error| self.origin.explain_unknown_kind(error, &self.object, &served.0))
+    }
+
+    /// Returns the object's resource type without contacting the server.
+    pub(crate) fn built_in_kind(&self) -> anyhow::Result<Kind> {
+        let kind = Kind::built_in_for_object(&self.object);
+        kind.map_err(|error| self.origin.add_manifest_hint_to_error(error))
     }
 
     /// Returns the file and line of the field at `path`, or only the file if the line is unknown.
@@ -342,8 +346,8 @@ fn push_object_or_list_items(mut object: Value, objects: &mut Vec<Value>) -> any
 mod tests {
     use super::*;
 
-    fn parsed_kinds(text: &str) -> Result<Vec<String>, String> {
-        let objects = parse(text).map_err(|error| format!("{error:#}"))?;
+    fn parsed_kinds(text: &str) -> anyhow::Result<Vec<String>> {
+        let objects = parse(text)?;
         Ok(objects.iter().map(|object| object["kind"].as_str().unwrap().to_owned()).collect())
     }
 

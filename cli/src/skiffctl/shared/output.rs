@@ -43,6 +43,14 @@ pub(crate) enum Format {
     },
 }
 
+/// Says when [`Format::print`] wraps the objects in a `List`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum AsList {
+    Always,
+    /// A single object is printed directly.
+    UnlessSingle,
+}
+
 impl Format {
     pub(crate) fn parse(output: &str) -> anyhow::Result<Self> {
         let (name, argument) = output.split_once('=').unwrap_or((output, ""));
@@ -98,12 +106,11 @@ impl Format {
         }
     }
 
-    /// Prints `objects` in this format. If `unwrap_single` is set and there is exactly one object,
-    /// that object is printed directly. Otherwise the objects are wrapped in a `List`.
+    /// Prints `objects` in this format.
     pub(crate) fn print(
         &self,
         mut objects: Vec<(Kind, Value)>,
-        unwrap_single: bool,
+        as_list: AsList,
     ) -> anyhow::Result<()> {
         // A command may call this method several times. Only the first call prints the table
         // header, and later calls print `---` before their YAML document.
@@ -134,23 +141,21 @@ impl Format {
                 rows.extend(objects.iter().map(|(_, object)| row(object)));
                 print!("{}", align_columns(&rows));
             }
-            Self::Json { .. } => {
-                write_raw(json_text(single_object_or_list(objects, unwrap_single))?)
-            }
+            Self::Json { .. } => write_raw(json_text(single_object_or_list(objects, as_list))?),
             Self::Yaml { .. } => {
-                let text = skiff_text::yaml::write(&single_object_or_list(objects, unwrap_single))?;
+                let text = skiff_text::yaml::write(&single_object_or_list(objects, as_list))?;
                 let separator = if is_first { "" } else { "---\n" };
                 write_raw(format!("{separator}{text}"));
             }
             Self::JsonPath(template) => {
-                write_raw(template.try_render(&single_object_or_list(objects, unwrap_single))?);
+                write_raw(template.try_render(&single_object_or_list(objects, as_list))?);
             }
             Self::JsonPathAsJson(template) => {
-                let object = single_object_or_list(objects, unwrap_single);
+                let object = single_object_or_list(objects, as_list);
                 write_raw(json_text(json!(template.all(&object)))?);
             }
             Self::Go(template) => {
-                write_raw(template.render(&single_object_or_list(objects, unwrap_single))?);
+                write_raw(template.render(&single_object_or_list(objects, as_list))?);
             }
         }
         Ok(())
@@ -191,8 +196,8 @@ pub(crate) fn to_base64(bytes: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
-fn single_object_or_list(mut objects: Vec<(Kind, Value)>, unwrap_single: bool) -> Value {
-    if unwrap_single && objects.len() == 1 {
+fn single_object_or_list(mut objects: Vec<(Kind, Value)>, as_list: AsList) -> Value {
+    if as_list == AsList::UnlessSingle && objects.len() == 1 {
         return objects.remove(0).1;
     }
     let items: Vec<Value> = objects.into_iter().map(|(_, object)| object).collect();

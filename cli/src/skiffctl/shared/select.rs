@@ -14,7 +14,7 @@ use super::discover::{Kind, percent_encode};
 use super::manifest::{self, Manifest};
 use super::origin::ManifestLocation;
 use super::request::check_name;
-use super::target::{self, Target};
+use super::target::{self, ObjectSource, Target};
 use crate::skiffctl::args::FileArgs;
 
 /// A label selector or field selector from a flag. A blank selector counts as not set. It would
@@ -22,13 +22,18 @@ use crate::skiffctl::args::FileArgs;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Selector(Option<String>);
 
+/// The error for a selector that has commas, but no terms.
+#[derive(Debug, thiserror::Error)]
+#[error("the selector contains only commas; specify terms such as KEY=VALUE")]
+pub(crate) struct OnlyCommasError;
+
 impl FromStr for Selector {
-    type Err = &'static str;
+    type Err = OnlyCommasError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let has_terms = text.contains(|c: char| c != ',' && !c.is_whitespace());
         if !has_terms && text.contains(',') {
-            return Err("the selector contains only commas; specify terms such as KEY=VALUE");
+            return Err(OnlyCommasError);
         }
         Ok(Self(has_terms.then(|| text.to_owned())))
     }
@@ -160,7 +165,8 @@ impl SelectArgs {
             bail!("cannot set --all and a selector at the same time");
         }
         if self.has_files() {
-            let manifests = self.load_selected_manifests(session, words, false).await?;
+            let manifests =
+                self.load_selected_manifests(session, words, ObjectSource::Server).await?;
             return Ok(manifests
                 .into_iter()
                 .map(|(target, manifest)| (target, manifest.origin))
@@ -171,13 +177,12 @@ impl SelectArgs {
         Ok(targets.into_iter().map(|target| (target, ManifestLocation::default())).collect())
     }
 
-    /// Loads the objects in the files, and keeps those that match the label selector. If `local` is
-    /// set, the server is not contacted.
+    /// Loads the objects in the files, and keeps those that match the label selector.
     pub(crate) async fn load_selected_manifests(
         &self,
         session: &Session,
         words: &[String],
-        local: bool,
+        object_source: ObjectSource,
     ) -> anyhow::Result<Vec<(Target, Manifest)>> {
         if !words.is_empty() {
             bail!(
@@ -192,10 +197,12 @@ impl SelectArgs {
             );
         }
         let labels = self.selector.to_label_selector()?;
+        let local = object_source == ObjectSource::Files;
         let mut selected = Vec::new();
         for manifest in manifest::load(session, &self.files).await? {
             let Manifest { source, object, origin } = &manifest;
-            let kind = manifest.kind(session, local).await?;
+            let kind =
+                if local { manifest.built_in_kind()? } else { manifest.kind(session).await? };
             let namespace = target::namespace_of(session, &kind, object)
                 .map_err(|error| origin.add_manifest_hint_to_error(error))?;
             let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();

@@ -55,18 +55,31 @@ impl FoundObject {
     }
 }
 
-/// Finds the objects that the arguments, files or selectors specify, and reads them from the
-/// server. If `local` is set, the objects come from the files, and the server is not contacted.
+/// The place from which a command reads the objects that it works on.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum ObjectSource {
+    Server,
+    /// The manifest files. The server is not contacted.
+    Files,
+}
+
+impl ObjectSource {
+    pub(crate) fn from_local_flag(local: bool) -> Self {
+        if local { Self::Files } else { Self::Server }
+    }
+}
+
+/// Finds the objects that the arguments, files or selectors specify, and reads them from `source`.
 pub(crate) async fn find_objects(
     session: &Session,
     words: &[String],
     select: &SelectArgs,
-    local: bool,
+    source: ObjectSource,
 ) -> anyhow::Result<Vec<FoundObject>> {
     let mut found = Vec::new();
-    if local {
+    if source == ObjectSource::Files {
         for (Target { kind, namespace, .. }, manifest) in
-            select.load_selected_manifests(session, words, true).await?
+            select.load_selected_manifests(session, words, source).await?
         {
             found.push(FoundObject { kind, namespace, object: manifest.object });
         }

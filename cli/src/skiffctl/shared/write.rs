@@ -12,7 +12,7 @@ use skiff_api::untyped::Place as _;
 use super::connect::Session;
 use super::discover::{Kind, percent_encode};
 use super::errors::{is_conflict, is_not_found};
-use super::output::Format;
+use super::output::{AsList, Format};
 use super::overwrite::{Overwrites, merge_edit};
 use super::target::FoundObject;
 use crate::skiffctl::args::{DryRun, WriteObjectArgs};
@@ -57,7 +57,7 @@ impl ResultPrinter {
         let Some(format) = self.format.as_ref().filter(|_| !all.is_empty()) else { return Ok(()) };
         format.print(
             all.iter().map(|found| (found.kind.clone(), found.object.clone())).collect(),
-            true,
+            AsList::UnlessSingle,
         )
     }
 
@@ -70,7 +70,7 @@ impl ResultPrinter {
         done: &str,
     ) -> anyhow::Result<()> {
         match &self.format {
-            Some(format) => format.print(vec![(kind.clone(), object)], true),
+            Some(format) => format.print(vec![(kind.clone(), object)], AsList::UnlessSingle),
             None => {
                 let name = object["metadata"]["name"].as_str().unwrap_or_default();
                 println!("{} {done}{}", kind.type_and_name(name), dry_run_suffix(self.dry_run));

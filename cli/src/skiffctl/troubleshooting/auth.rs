@@ -16,7 +16,7 @@ use skiff_codec::encode;
 
 use super::describe::{bracketed, policy_rule_rows};
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::output::{Format, align_columns};
+use crate::skiffctl::shared::output::{AsList, Format, align_columns};
 use crate::skiffctl::shared::typed::{decode, non_empty};
 
 /// The arguments of `skiffctl auth`.
@@ -205,7 +205,7 @@ async fn whoami(session: &Session, output: Option<String>) -> anyhow::Result<()>
     let review = json!({"apiVersion": kind.api_version(), "kind": "SelfSubjectReview"});
     let response = session.request_json(Method::POST, &kind.path(None), Some(&review)).await?;
     if let Some(output) = output {
-        return Format::parse(&output)?.print(vec![(kind.clone(), response)], true);
+        return Format::parse(&output)?.print(vec![(kind.clone(), response)], AsList::UnlessSingle);
     }
     let status = decode::<SelfSubjectReview>(&response)?.status.unwrap_or_default();
     let user = status.user_info.context("the server's response contains no user information")?;

@@ -14,7 +14,7 @@ use skiff_api::untyped::Place as _;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::duration::format_age;
-use crate::skiffctl::shared::output::{self, Format};
+use crate::skiffctl::shared::output::{self, AsList, Format};
 use crate::skiffctl::shared::target;
 use crate::skiffctl::shared::typed::{decode_or_warn, text};
 
@@ -89,7 +89,7 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
             object.put(&["kind"], "Event");
         }
         let objects = objects.into_iter().map(|object| (kind.clone(), object)).collect();
-        format.print(objects, false)?;
+        format.print(objects, AsList::Always)?;
     } else if events.is_empty() && !args.watch {
         match namespace {
             Some(namespace) => eprintln!("No events found in {namespace} namespace."),
@@ -114,7 +114,7 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
         }
         let Some(event) = decode_if_wanted(&object) else { continue };
         match &format {
-            Some(format) => format.print(vec![(kind.clone(), object)], true)?,
+            Some(format) => format.print(vec![(kind.clone(), object)], AsList::UnlessSingle)?,
             None => print!("{}", output::align_columns(&[event_row(&args, &event)])),
         }
     }

@@ -72,7 +72,7 @@ mod tests {
         }
     }
 
-    /// The `skiffctl` of the last release loads the master's page by the same rule.
+    /// During an upgrade, a `skiffctl` of 0.1.6 loads the master's page by the same rule.
     #[test]
     fn the_name_of_each_file_has_only_lower_case_letters() {
         for (name, _) in page::FILES {

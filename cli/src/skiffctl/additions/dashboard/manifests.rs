@@ -144,7 +144,7 @@ async fn apply_manifest(
     session: &Session,
     manifest: Manifest,
 ) -> anyhow::Result<(&'static str, Value)> {
-    manifest.kind(session, false).await?;
+    manifest.kind(session).await?;
     apply_object(session, manifest.object)
         .await
         .map_err(|error| manifest.origin.add_manifest_hint_to_error(error))
@@ -177,7 +177,7 @@ pub(super) async fn resolve_kind_and_namespace(
     mut object: Value,
 ) -> anyhow::Result<FoundObject> {
     manifest::check_name_and_namespace(&mut object, &session.namespace)?;
-    let kind = session.kind_of(&object, false).await?;
+    let kind = session.kind_of(&object).await?;
     let name = object["metadata"]["name"].as_str();
     request::check_name(name.context("metadata.name is missing")?)?;
     let namespace = target::namespace_of(session, &kind, &object)?;

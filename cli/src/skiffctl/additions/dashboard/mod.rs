@@ -106,7 +106,8 @@ pub(crate) async fn run(session: &Session, args: DashboardArgs) -> anyhow::Resul
     tokio::task::LocalSet::new().run_until(serve).await
 }
 
-/// Finds out whether the master can serve the streams that this program's page needs.
+/// Finds out whether the master can serve the streams that this program's page needs. A master of
+/// 0.1.6 cannot, and a cluster has such masters during its upgrade.
 async fn choose_role(session: &Session) -> anyhow::Result<Role> {
     let probe = Request::get(forward::STREAMS_PATH).body(Vec::new())?;
     let Err(error) = session.send_raw_request(probe).await else { return Ok(Role::OwnPage) };

@@ -129,7 +129,10 @@ mod tests {
             let status = kube::core::Status::failure("no", "").with_code(code);
             anyhow::Error::from(kube::Error::Api(Box::new(status)))
         };
-        let unanswered = anyhow::Error::from(errors::Unanswered("tls handshake eof".into()));
+        let unanswered = anyhow::Error::from(errors::Unanswered::Unreachable {
+            server: "https://master".into(),
+            cause: "tls handshake eof".into(),
+        });
         for (error, expected) in [
             (unanswered.context("cannot save"), StatusCode::BAD_GATEWAY),
             (from_server(503), StatusCode::BAD_GATEWAY),

@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::Session;
+use crate::skiffctl::shared::discover::Kind;
 use crate::skiffctl::shared::errors;
 
 /// The maximum time to wait for a CRD to get the condition `Established`.
@@ -21,7 +22,7 @@ const ESTABLISHED_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn install_istio_crds(session: &Session) -> anyhow::Result<()> {
     let desired = definitions();
-    let kind = session.kind_of(&desired[0], true).await?;
+    let kind = Kind::built_in_for_object(&desired[0])?;
     // Read all CRDs first. If Skiff did not install one of them, the command then fails before its
     // first write.
     let mut revisions = Vec::new();
@@ -72,7 +73,7 @@ pub(super) async fn install_istio_crds(session: &Session) -> anyhow::Result<()> 
 
 /// Creates a cluster-scoped object, unless it already exists, and prints the outcome.
 async fn ensure_object_exists(session: &Session, object: &Value) -> anyhow::Result<()> {
-    let path = session.kind_of(object, false).await?.path(None);
+    let path = session.kind_of(object).await?.path(None);
     let done = match session.request_json(Method::POST, &path, Some(object)).await {
         Ok(_) => "created",
         Err(error) if errors::is_conflict(&error) => "unchanged",

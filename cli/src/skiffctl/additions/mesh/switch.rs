@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::discover::percent_encode;
+use crate::skiffctl::shared::discover::{Kind, percent_encode};
 use crate::skiffctl::shared::request::check_name;
 use crate::skiffctl::shared::{duration, target};
 
@@ -79,7 +79,7 @@ async fn wait_until_pods_follow_label(
     switch: Switch,
     deadline: Instant,
 ) -> anyhow::Result<Vec<Pod>> {
-    let kind = session.kind_of(&json!({"apiVersion": "v1", "kind": "Pod"}), true).await?;
+    let kind = Kind::built_in_for_object(&json!({"apiVersion": "v1", "kind": "Pod"}))?;
     let is_settled = |found: Option<&Value>| {
         found
             .and_then(decode_if_running)

@@ -76,7 +76,7 @@ pub(super) async fn export_volume(session: &Session, args: ExportArgs) -> anyhow
             !std::io::stdout().is_terminal(),
             "cannot write an archive to a terminal; specify a file, or redirect standard output"
         );
-        return export.write_to(&mut std::io::stdout(), false).await.map(drop);
+        return export.write_to(&mut std::io::stdout(), ArchiveFormat::Tar).await.map(drop);
     }
     // If this machine is a node, the export must not fill its disk so far that pods are evicted. A
     // machine without a data directory, such as a laptop, has no pods to evict.
@@ -98,27 +98,35 @@ struct Export<'a> {
     agent: Agent,
 }
 
+/// The format of an exported archive.
+#[derive(Clone, Copy, PartialEq)]
+enum ArchiveFormat {
+    Tar,
+    TarGzip,
+}
+
 impl Export<'_> {
     async fn write_to_file(&self, path: &Path, thresholds: &Thresholds) -> anyhow::Result<u64> {
-        let compress =
+        let is_gzip =
             path.extension().is_some_and(|extension| extension == "gz" || extension == "tgz");
+        let format = if is_gzip { ArchiveFormat::TarGzip } else { ArchiveFormat::Tar };
         let mut output = Output::open(path)?;
         // A backup with volumes is a tar file too, but an export must not replace it.
         let is_export =
             |start: &[u8]| is_tar_or_gzip(start) && !skiff_lifecycle::backup::has_volumes(path);
         output.refuse_other_content("the archive of a volume", is_export)?;
         if let Output::Stream(stream) = &mut output {
-            return self.write_to(stream, compress).await;
+            return self.write_to(stream, format).await;
         }
         let mut part = output.part()?;
         let room = thresholds.room(path)?;
-        let bytes = self.write_to(&mut room.guard(part.as_file_mut()), compress).await?;
+        let bytes = self.write_to(&mut room.guard(part.as_file_mut()), format).await?;
         output.publish(part)?;
         Ok(bytes)
     }
 
     /// Streams the volume's archive to `out`, and returns the number of exported bytes.
-    async fn write_to(&self, out: &mut dyn Write, compress: bool) -> anyhow::Result<u64> {
+    async fn write_to(&self, out: &mut dyn Write, format: ArchiveFormat) -> anyhow::Result<u64> {
         let snapshot = self.take_snapshot().await;
         let snapshot = snapshot.with_context(|| format!("cannot copy {}", shown(self.volume)))?;
         let id = snapshot.as_ref().map(|snapshot| snapshot.id.as_str());
@@ -126,7 +134,7 @@ impl Export<'_> {
         // works then, so ignore that error.
         let progress = Progress::new(self.agent.usage().await.unwrap_or(0));
         let show = |bytes: u64| progress.show(bytes);
-        let bytes = if compress {
+        let bytes = if format == ArchiveFormat::TarGzip {
             let mut out = GzEncoder::new(&mut *out, Compression::fast());
             let bytes = self.agent.export(id, &mut out, &show).await?;
             out.finish().map(|_| bytes)?
@@ -225,9 +233,9 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         // such an archive if the user mistypes a path, and it must never erase the files of the
         // volume.
         facts.overwrite &= preview.has_any_tar_entry();
-        // An older agent cannot report whether the volume has files. Without `--overwrite`, the
-        // volume is then assumed to be empty. No data is lost if that is wrong. The agent itself
-        // refuses to replace files unless it is told to overwrite them.
+        // If the agent does not answer and `--overwrite` is not set, the volume is assumed to be
+        // empty. No data is lost if that is wrong. The agent itself refuses to replace files unless
+        // it is told to overwrite them.
         facts.volume_has_files = agent.has_files().await.unwrap_or(facts.overwrite);
         let files_kept_error = format!(
             "the volume already has files; {}",

@@ -78,16 +78,23 @@ fn mark_volume_as_being_transferred(
         bail!(blocked(latest).unwrap_or_default());
     }
     if let Transfer::Move { to, .. } = transfer {
-        record_spare_copy(latest, to, true);
+        record_spare_copy(latest, to, SpareCopy::Present);
     }
     latest.annotations_mut().insert(TRANSFER.to_owned(), transfer.to_string());
     Ok(())
 }
 
+/// Whether a node has an extra copy of a volume's files.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum SpareCopy {
+    Present,
+    Absent,
+}
+
 /// While a volume is moved, its files can exist on more than one node. An annotation of the volume
-/// lists the nodes with such an extra copy. This adds `node` to that list if `has_copy` is true,
-/// and removes it otherwise.
-pub(super) fn record_spare_copy(volume: &mut PersistentVolume, node: &str, has_copy: bool) {
+/// lists the nodes with such an extra copy. This adds `node` to that list, or removes it.
+pub(super) fn record_spare_copy(volume: &mut PersistentVolume, node: &str, copy: SpareCopy) {
+    let has_copy = copy == SpareCopy::Present;
     let others = copies(volume).into_iter().filter(|other| *other != node);
     let listed = others.chain(has_copy.then_some(node)).collect::<Vec<_>>().join(",");
     volume.annotations_mut().remove(COPIES);

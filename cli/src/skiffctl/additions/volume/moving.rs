@@ -14,8 +14,8 @@ use skiff_api::volume::{CREATED, claim_name, home, is_home, is_shared, size_limi
 use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer, copies};
 
 use super::mark::{
-    Interrupted, attempt, check_volume_unused, pods_of, record_spare_copy, run_until_ctrl_c,
-    run_while_volume_is_blocked_for_pods,
+    Interrupted, SpareCopy, attempt, check_volume_unused, pods_of, record_spare_copy,
+    run_until_ctrl_c, run_while_volume_is_blocked_for_pods,
 };
 use super::on_disk::{
     command_to_use_files_on_node, is_directory_lost, name_in_backups, nodes_with_volume_directory,
@@ -92,7 +92,8 @@ pub(super) async fn run(session: &Session, args: MoveVolumesArgs) -> anyhow::Res
             point_volume_to_files_on_node(client, volume, target).await?;
             continue;
         }
-        let moved = move_volume_to_node(client, volume, target, &nodes, args.from.is_none()).await;
+        let selected_by = if args.from.is_some() { SelectedBy::Node } else { SelectedBy::Name };
+        let moved = move_volume_to_node(client, volume, target, &nodes, selected_by).await;
         let removed =
             run_until_ctrl_c(Box::pin(remove_leftover_volume_copies(client, volume, &nodes))).await;
         match (moved, removed) {
@@ -146,14 +147,22 @@ fn pod_uses_volume(pod: &Pod, volume: &PersistentVolume) -> bool {
     names.any(|name| claim(volume) == pod.metadata.namespace.as_deref().zip(Some(&*name)))
 }
 
-/// Moves one volume to the node `target`. `is_named` is true if the user specified this volume
-/// itself, and false if `--from` selected it.
+/// The way in which the user has selected a volume.
+#[derive(Clone, Copy, PartialEq)]
+enum SelectedBy {
+    /// The user has specified this volume itself.
+    Name,
+    /// `--from` has selected all volumes of a node.
+    Node,
+}
+
+/// Moves one volume to the node `target`.
 async fn move_volume_to_node(
     client: &Client,
     volume: &PersistentVolume,
     target: &Node,
     nodes: &[Node],
-    is_named: bool,
+    selected_by: SelectedBy,
 ) -> anyhow::Result<()> {
     let name = volume.name_any();
     let to = target.name_any();
@@ -165,7 +174,7 @@ async fn move_volume_to_node(
         {
             let other = other.name_any();
             ensure!(
-                is_named,
+                selected_by == SelectedBy::Name,
                 "the volume waits to be restored from a backup, but node {other} has files of \
                  the volume that may be newer than the backup; keep these files with {}, or use \
                  the backup's files with `skiffctl volume move pv/{name} --to {to}`",
@@ -177,7 +186,7 @@ async fn move_volume_to_node(
                  backup"
             ));
         }
-        change_node_of_pending_restore(client, &name, target, is_named).await?;
+        change_node_of_pending_restore(client, &name, target, selected_by).await?;
         println!("{} will be restored on node/{to}", shown(volume));
         return Ok(());
     }
@@ -228,8 +237,8 @@ async fn move_volume_to_node(
     let transfer = Transfer::Move { to: to.clone(), attempt: attempt() };
     let switch = |latest: &mut PersistentVolume| {
         unmark(latest, &transfer)?;
-        record_spare_copy(latest, &to, false);
-        record_spare_copy(latest, &home.name_any(), true);
+        record_spare_copy(latest, &to, SpareCopy::Absent);
+        record_spare_copy(latest, &home.name_any(), SpareCopy::Present);
         relocate(latest, target)
     };
     let work = async {
@@ -254,7 +263,7 @@ async fn change_node_of_pending_restore(
     client: &Client,
     name: &str,
     target: &Node,
-    is_named: bool,
+    selected_by: SelectedBy,
 ) -> anyhow::Result<PersistentVolume> {
     let redirect = |latest: &mut PersistentVolume| {
         let is_waiting_for_restore = Transfer::of(latest) == Some(Transfer::Restore);
@@ -266,10 +275,10 @@ async fn change_node_of_pending_restore(
         // With the annotation `RESTORE_ON`, the restore goes ahead even if other nodes have files
         // of the volume. So set it only if the user has named this volume explicitly instead of
         // using `--from`, or if `target` is already the volume's node.
-        if is_named || is_home(latest, target) {
+        if selected_by == SelectedBy::Name || is_home(latest, target) {
             latest.annotations_mut().insert(RESTORE_ON.to_owned(), target.name_any());
         }
-        record_spare_copy(latest, &target.name_any(), false);
+        record_spare_copy(latest, &target.name_any(), SpareCopy::Absent);
         relocate(latest, target)
     };
     update(client, name, redirect).await
@@ -289,7 +298,7 @@ async fn point_volume_to_files_on_node(
     let transfer = Transfer::Import { attempt: attempt() };
     let switch = |latest: &mut PersistentVolume| {
         unmark(latest, &transfer)?;
-        record_spare_copy(latest, &to, false);
+        record_spare_copy(latest, &to, SpareCopy::Absent);
         relocate(latest, target)
     };
     let is_restore = Transfer::of(volume) == Some(Transfer::Restore);
@@ -298,7 +307,7 @@ async fn point_volume_to_files_on_node(
         let target_has_files = Agent::new(client, target, volume)?.has_files().await?;
         ensure!(target_has_files, "node {to} has no files of the volume");
         match is_restore {
-            true => change_node_of_pending_restore(client, &name, target, true).await,
+            true => change_node_of_pending_restore(client, &name, target, SelectedBy::Name).await,
             false => update(client, &name, switch).await,
         }
     };
@@ -371,7 +380,8 @@ async fn remove_leftover_volume_copies(
     for holder in copies(&volume).into_iter().filter(|holder| !is_moving_to(&volume, holder)) {
         let forget = |latest: &mut PersistentVolume| {
             let is_needed = is_moving_to(latest, holder);
-            record_spare_copy(latest, holder, is_needed);
+            let copy = if is_needed { SpareCopy::Present } else { SpareCopy::Absent };
+            record_spare_copy(latest, holder, copy);
             Ok(())
         };
         let removed = async {

@@ -8,7 +8,7 @@ use super::LAST_APPLIED;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::output::print_yaml;
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target;
+use crate::skiffctl::shared::target::{self, ObjectSource};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ApplySubcommand {
@@ -26,7 +26,7 @@ pub(super) enum ApplySubcommand {
 
 pub(super) async fn run(session: &Session, action: &ApplySubcommand) -> anyhow::Result<()> {
     let ApplySubcommand::ViewLastApplied { targets, select, output } = action;
-    for found in target::find_objects(session, targets, select, false).await? {
+    for found in target::find_objects(session, targets, select, ObjectSource::Server).await? {
         let text = found.object["metadata"]["annotations"][LAST_APPLIED].as_str();
         let text = text.with_context(|| {
             format!("no last-applied-configuration annotation found on resource: {}", found.name())

@@ -245,7 +245,7 @@ async fn load_selected_objects(
     let mut of_unknown_kinds = Vec::new();
     for manifest in manifests {
         if manifest.matches_selector(&selector)? {
-            match session.kind_of(&manifest.object, false).await {
+            match session.kind_of(&manifest.object).await {
                 Ok(_) => of_known_kinds.push(manifest),
                 Err(_) => of_unknown_kinds.push(manifest),
             }
@@ -254,7 +254,7 @@ async fn load_selected_objects(
     let mut planned = Vec::new();
     let mut unknown_kind_errors = Vec::new();
     for manifest in of_known_kinds.into_iter().chain(of_unknown_kinds) {
-        let kind = manifest.kind(session, false).await;
+        let kind = manifest.kind(session).await;
         let manifest::Manifest { source, object, origin } = manifest;
         let during = || FailedOperation(format!("error when applying {source:?}"));
         let kind = match kind {

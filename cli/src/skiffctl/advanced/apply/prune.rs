@@ -56,7 +56,7 @@ pub(super) async fn find_kinds_to_prune(
             bail!("--prune-allowlist {name:?} is not in the form GROUP/VERSION/KIND");
         };
         let object = json!({"apiVersion": api_version.trim_start_matches('/'), "kind": kind});
-        kinds.push(session.kind_of(&object, false).await?);
+        kinds.push(session.kind_of(&object).await?);
     }
     Ok(kinds)
 }

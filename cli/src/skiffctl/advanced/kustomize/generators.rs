@@ -170,16 +170,25 @@ fn unquote_literal_value(literal: String) -> String {
     unquoted.unwrap_or(literal)
 }
 
+/// The parts of an object that the hash in its name covers.
+#[derive(Clone, Copy)]
+pub(crate) enum HashInput {
+    /// The choice of Kustomize.
+    Content,
+    /// The choice of `create --append-hash`.
+    ContentAndName,
+}
+
 /// Appends a hash of the content to the name of a ConfigMap or Secret, as Kustomize and
 /// `create --append-hash` do.
-///
-/// If `with_name` is set, the hash also covers the name. `create` sets this option, but Kustomize
-/// does not.
-pub(crate) fn append_hash(object: &mut Value, with_name: bool) -> anyhow::Result<()> {
+pub(crate) fn append_hash(object: &mut Value, input: HashInput) -> anyhow::Result<()> {
     let or_empty = |value: &Value| if value.is_null() { json!("") } else { value.clone() };
     let mut content = Map::new();
     content.insert("kind".into(), object["kind"].clone());
-    let name = if with_name { object["metadata"]["name"].clone() } else { "".into() };
+    let name = match input {
+        HashInput::Content => "".into(),
+        HashInput::ContentAndName => object["metadata"]["name"].clone(),
+    };
     content.insert("name".into(), name);
     content.insert("data".into(), or_empty(&object["data"]));
     if object["kind"] == "Secret" {

@@ -26,7 +26,7 @@ use clap::Args;
 use serde_json::Value;
 use skiff_api::untyped::{items, text};
 
-pub(crate) use self::generators::append_hash;
+pub(crate) use self::generators::{HashInput, append_hash};
 use self::resource::{Resource, check_unique_names, group_and_version};
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::manifest;
@@ -77,7 +77,7 @@ pub(crate) fn build_with_origins(
     let mut resources = load_and_transform_resources(directory, None, 0)?;
     for resource in resources.iter_mut().filter(|resource| resource.needs_hash_suffix) {
         resource.remember_name_and_namespace();
-        append_hash(&mut resource.object, false)?;
+        append_hash(&mut resource.object, HashInput::Content)?;
     }
     references::update_references(&mut resources)?;
     let mut objects: Vec<_> = resources.into_iter().filter_map(Resource::into_output).collect();

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use skiff_api::untyped::Place as _;
 
 use super::{GeneratorArgs, ObjectGenerator, generate_and_create};
-use crate::skiffctl::advanced::kustomize::append_hash;
+use crate::skiffctl::advanced::kustomize::{HashInput, append_hash};
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::output::to_base64;
 use crate::skiffctl::shared::write::remove_field;
@@ -164,7 +164,7 @@ pub(super) struct ConfigMap {
 fn with_object_name(mut object: Value, name: &str, appends_hash: bool) -> anyhow::Result<Value> {
     object.put(&["metadata"], json!({"name": name}));
     if appends_hash {
-        append_hash(&mut object, true)?;
+        append_hash(&mut object, HashInput::ContentAndName)?;
     }
     Ok(object)
 }

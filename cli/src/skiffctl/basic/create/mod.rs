@@ -161,7 +161,7 @@ async fn create_object_and_print_result(
     save_config: bool,
     mut object: Value,
 ) -> anyhow::Result<()> {
-    let kind = session.kind_of(&object, true).await?;
+    let kind = Kind::built_in_for_object(&object)?;
     if let Some(namespace) = session.global.given_namespace().filter(|_| kind.namespaced) {
         object.put(&["metadata", "namespace"], namespace);
     }
@@ -182,7 +182,7 @@ async fn create_from_files(session: &Session, args: &CreateArgs) -> anyhow::Resu
         let is_client_dry_run = args.write.dry_run == DryRun::Client;
         let kind = match Kind::built_in(text(&object["apiVersion"]), text(&object["kind"])) {
             Some(kind) if is_client_dry_run => kind,
-            _ => manifest.kind(session, false).await?,
+            _ => manifest.kind(session).await?,
         };
         let mut object = manifest.object;
         let explain = |error| manifest.origin.add_manifest_hint_to_error(error);
@@ -240,13 +240,13 @@ mod tests {
     use crate::skiffctl::verbs::Command;
 
     /// Generates the object that a `create` command line describes, without contacting a server.
-    async fn generate_from_command_line(line: &str) -> Result<Value, String> {
+    async fn generate_from_command_line(line: &str) -> anyhow::Result<Value> {
         let words = line.split_whitespace().map(|word| word.replace('_', " "));
         let cli =
             Cli::parse_from(["skiffctl".to_owned(), "create".to_owned()].into_iter().chain(words));
         let session = Session::open(&cli.global, DryRun::Client).await;
         let Command::Create(args) = cli.command else { panic!("not create") };
-        let object = match args.generator.unwrap() {
+        match args.generator.unwrap() {
             CreateSubcommand::Deployment(named) => {
                 named.flags.generate_object(&session, &named.name).await
             }
@@ -277,8 +277,7 @@ mod tests {
             CreateSubcommand::Secret(secret) => secret.generate_object(&session).await,
             CreateSubcommand::Service(service) => service.build_service_from_flags(&session).await,
             _ => panic!("not in this test"),
-        };
-        object.map_err(|error| format!("{error:#}"))
+        }
     }
 
     /// A function that extracts the part of a generated object that a test case checks.

@@ -13,7 +13,7 @@ use skiff_api::untyped::Place as _;
 use super::{ObjectGenerator, parse_unique_key_values};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::duration;
-use crate::skiffctl::shared::output::Format;
+use crate::skiffctl::shared::output::{AsList, Format};
 
 #[derive(Debug, Args)]
 pub(super) struct Namespace {}
@@ -85,7 +85,8 @@ impl TokenArgs {
             json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": spec});
         let response = session.request_json(Method::POST, &path, Some(&request)).await?;
         if let Some(output) = &self.output {
-            return Format::parse(output)?.print(vec![(accounts.clone(), response)], true);
+            return Format::parse(output)?
+                .print(vec![(accounts.clone(), response)], AsList::UnlessSingle);
         }
         let token = response["status"]["token"].as_str().context("the server returned no token")?;
         // Print a line break only on a terminal. If the output goes to a file, the line break would

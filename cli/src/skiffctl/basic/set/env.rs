@@ -7,7 +7,7 @@ use skiff_api::untyped::{Place as _, text};
 
 use super::{CommonSetArgs, edit_and_update_objects, matching_containers, pod_spec_mut};
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::target;
+use crate::skiffctl::shared::target::{self, ObjectSource};
 use crate::skiffctl::shared::write::remove_field;
 
 /// The arguments of `skiffctl set env`.
@@ -76,9 +76,8 @@ async fn print_variables(
     if args.common.write.output.is_some() {
         bail!("--list and --output cannot be combined; remove one of these flags");
     }
-    for mut found in
-        target::find_objects(session, targets, &args.common.select, args.common.local).await?
-    {
+    let source = ObjectSource::from_local_flag(args.common.local);
+    for mut found in target::find_objects(session, targets, &args.common.select, source).await? {
         if *changes != EnvChanges::default() {
             apply_env_changes(&mut found.object, &args.containers, changes, args.overwrite)?;
         }

@@ -14,7 +14,7 @@ use crate::skiffctl::args::WriteObjectArgs;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target;
+use crate::skiffctl::shared::target::{self, ObjectSource};
 use crate::skiffctl::shared::write::{ResultPrinter, remove_field, update};
 
 /// The command-line arguments of `skiffctl set`, which changes one setting of existing objects,
@@ -114,7 +114,8 @@ async fn edit_and_update_objects(
 ) -> anyhow::Result<()> {
     let report = ResultPrinter::new(&common.write)?;
     let mut failures = Failures::default();
-    for found in target::find_objects(session, targets, &common.select, common.local).await? {
+    let source = ObjectSource::from_local_flag(common.local);
+    for found in target::find_objects(session, targets, &common.select, source).await? {
         let mut after = found.object.clone();
         if let Err(error) = edit(&mut after) {
             let is_partly_changed =

@@ -13,7 +13,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::select::SelectArgs;
-use crate::skiffctl::shared::target::{self, FoundObject};
+use crate::skiffctl::shared::target::{self, FoundObject, ObjectSource};
 use crate::skiffctl::shared::write::{ResultPrinter, remove_field, update};
 pub(crate) use history::roll_back_workload;
 
@@ -111,16 +111,10 @@ pub(crate) async fn run(session: &Session, args: RolloutArgs) -> anyhow::Result<
             edit_and_save_selected_workloads(session, &change, "restarted", plan_restart).await
         }
         RolloutCommand::Pause(change) => {
-            edit_and_save_selected_workloads(session, &change, "paused", |found| {
-                plan_pause_or_resume(found, true)
-            })
-            .await
+            edit_and_save_selected_workloads(session, &change, "paused", plan_pause).await
         }
         RolloutCommand::Resume(change) => {
-            edit_and_save_selected_workloads(session, &change, "resumed", |found| {
-                plan_pause_or_resume(found, false)
-            })
-            .await
+            edit_and_save_selected_workloads(session, &change, "resumed", plan_resume).await
         }
     }
 }
@@ -130,7 +124,8 @@ async fn find_workloads(
     objects: &WorkloadArgs,
 ) -> anyhow::Result<Vec<FoundObject>> {
     let select = objects.select.select_all_if_no_name_given();
-    let found = target::find_objects(session, &objects.targets, &select, false).await?;
+    let found =
+        target::find_objects(session, &objects.targets, &select, ObjectSource::Server).await?;
     if found.is_empty() {
         eprintln!("No resources found in {} namespace.", session.namespace);
     }
@@ -209,19 +204,28 @@ fn plan_restart(found: &FoundObject) -> anyhow::Result<Value> {
     Ok(after)
 }
 
-fn plan_pause_or_resume(found: &FoundObject, should_pause: bool) -> anyhow::Result<Value> {
+fn plan_pause(found: &FoundObject) -> anyhow::Result<Value> {
+    if is_paused(found)? {
+        bail!("{} {:?} is already paused", found.kind.plural_with_group(), found.name());
+    }
+    let mut after = found.object.clone();
+    after.put(&["spec", "paused"], true);
+    Ok(after)
+}
+
+fn plan_resume(found: &FoundObject) -> anyhow::Result<Value> {
+    if !is_paused(found)? {
+        bail!("{} {:?} is not paused", found.kind.plural_with_group(), found.name());
+    }
+    let mut after = found.object.clone();
+    remove_field(after.place(&["spec"]), "paused");
+    Ok(after)
+}
+
+/// Whether a Deployment's rollout is paused. Fails for other workloads.
+fn is_paused(found: &FoundObject) -> anyhow::Result<bool> {
     if WorkloadKind::from_kind(&found.kind)? != WorkloadKind::Deployment {
         bail!("{} cannot be paused or resumed; only deployments can", found.kind.plural);
     }
-    if (found.object["spec"]["paused"] == true) == should_pause {
-        let state = if should_pause { "already paused" } else { "not paused" };
-        bail!("{} {:?} is {state}", found.kind.plural_with_group(), found.name());
-    }
-    let mut after = found.object.clone();
-    if should_pause {
-        after.put(&["spec", "paused"], true);
-    } else {
-        remove_field(after.place(&["spec"]), "paused");
-    }
-    Ok(after)
+    Ok(found.object["spec"]["paused"] == true)
 }

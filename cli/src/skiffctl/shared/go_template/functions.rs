@@ -7,8 +7,7 @@ use anyhow::{Context, bail};
 use serde_json::{Number, Value};
 
 pub(super) fn call_function(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
-    let text =
-        || -> String { arguments.iter().map(|value| format_like_go(value, false)).collect() };
+    let text = || -> String { arguments.iter().map(format_like_go).collect() };
     Ok(match (name, arguments) {
         ("and" | "or", [.., last]) => last.clone(),
         ("not", [value]) => (!is_truthy(value)).into(),
@@ -16,7 +15,7 @@ pub(super) fn call_function(name: &str, arguments: &[Value]) -> anyhow::Result<V
             Value::Array(items) => items.len().into(),
             Value::Object(fields) => fields.len().into(),
             Value::String(text) => text.len().into(),
-            _ => bail!("template: len of {}", format_like_go(value, true)),
+            _ => bail!("template: len of {}", format_result(value)),
         },
         ("index", [value, keys @ ..]) => {
             let mut value = value;
@@ -29,7 +28,7 @@ pub(super) fn call_function(name: &str, arguments: &[Value]) -> anyhow::Result<V
                         .as_u64()
                         .and_then(|index| items.get(usize::try_from(index).ok()?))
                         .with_context(|| format!("template: index out of range: {key}"))?,
-                    _ => bail!("template: can't index {}", format_like_go(value, true)),
+                    _ => bail!("template: can't index {}", format_result(value)),
                 };
             }
             value.clone()
@@ -70,8 +69,11 @@ pub(super) fn call_function(name: &str, arguments: &[Value]) -> anyhow::Result<V
             }
             .into()
         }
-        ("print", values) => join_operands(values, false).into(),
-        ("println", values) => (join_operands(values, true) + "\n").into(),
+        ("print", values) => join_operands(values).into(),
+        ("println", values) => {
+            let operands: Vec<_> = values.iter().map(format_like_go).collect();
+            (operands.join(" ") + "\n").into()
+        }
         ("printf", [Value::String(format), values @ ..]) => printf(format, values).into(),
         ("html", _) => text()
             .replace('&', "&amp;")
@@ -114,15 +116,14 @@ fn slice_bounds(range: &[Value], length: usize) -> (usize, usize) {
 }
 
 /// Joins values as Go's `print` does: two neighbours are separated by a space only if neither is a
-/// string. If `always_space` is set, all values are separated by spaces, as in `println`.
-fn join_operands(values: &[Value], always_space: bool) -> String {
+/// string.
+fn join_operands(values: &[Value]) -> String {
     let mut text = String::new();
     for (index, value) in values.iter().enumerate() {
-        let neither_is_string = index > 0 && !value.is_string() && !values[index - 1].is_string();
-        if index > 0 && (always_space || neither_is_string) {
+        if index > 0 && !value.is_string() && !values[index - 1].is_string() {
             text.push(' ');
         }
-        text.push_str(&format_like_go(value, false));
+        text.push_str(&format_like_go(value));
     }
     text
 }
@@ -157,9 +158,9 @@ fn printf(format: &str, values: &[Value]) -> String {
             ('f', Some(number)) => format!("{number:.*}", precision.unwrap_or(6).min(100)),
             ('d', Some(number)) => format!("{number:.0}"),
             ('x', Some(number)) => format!("{:x}", number as i64),
-            ('q', _) => Value::from(format_like_go(value, false)).to_string(),
+            ('q', _) => Value::from(format_like_go(value)).to_string(),
             _ => {
-                let shown = format_like_go(value, false).into_owned();
+                let shown = format_like_go(value).into_owned();
                 precision.map_or(shown.clone(), |length| shown.chars().take(length).collect())
             }
         };
@@ -199,17 +200,20 @@ pub(super) fn is_truthy(value: &Value) -> bool {
     }
 }
 
-/// Formats a value as Go prints it. Null is printed as `<no value>` if `is_top_level` is set, and
-/// as `<nil>` otherwise, for example inside a list.
-pub(super) fn format_like_go(value: &Value, is_top_level: bool) -> Cow<'_, str> {
+/// Formats the result of an action as Go prints it.
+pub(super) fn format_result(value: &Value) -> Cow<'_, str> {
+    if value.is_null() { "<no value>".into() } else { format_like_go(value) }
+}
+
+/// Formats an operand, or an item of a list or map, as Go prints it.
+fn format_like_go(value: &Value) -> Cow<'_, str> {
     match value {
         Value::String(text) => text.into(),
-        Value::Null if is_top_level => "<no value>".into(),
         Value::Null => "<nil>".into(),
         Value::Bool(value) => value.to_string().into(),
         Value::Number(number) => format_go_number(number).into(),
         Value::Array(items) => {
-            let items: Vec<_> = items.iter().map(|item| format_like_go(item, false)).collect();
+            let items: Vec<_> = items.iter().map(format_like_go).collect();
             format!("[{}]", items.join(" ")).into()
         }
         Value::Object(fields) => {
@@ -217,7 +221,7 @@ pub(super) fn format_like_go(value: &Value, is_top_level: bool) -> Cow<'_, str> 
             fields.sort_by_key(|(key, _)| *key);
             let fields: Vec<_> = fields
                 .iter()
-                .map(|(key, value)| format!("{key}:{}", format_like_go(value, false)))
+                .map(|(key, value)| format!("{key}:{}", format_like_go(value)))
                 .collect();
             format!("map[{}]", fields.join(" ")).into()
         }

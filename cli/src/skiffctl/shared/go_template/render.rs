@@ -3,7 +3,7 @@
 use anyhow::{Context, bail};
 use serde_json::Value;
 
-use super::functions::{call_function, format_like_go, is_truthy};
+use super::functions::{call_function, format_result, is_truthy};
 use super::{Expression, TemplateCommandPipeline, TemplateNode};
 
 pub(super) fn render(nodes: &[TemplateNode], root: &Value) -> anyhow::Result<String> {
@@ -40,7 +40,7 @@ impl Renderer {
                 TemplateNode::Print(pipeline) => {
                     let value = self.evaluate_pipeline(pipeline, dot)?;
                     if pipeline.variables.is_empty() {
-                        self.output.push_str(&format_like_go(&value, true));
+                        self.output.push_str(&format_result(&value));
                     }
                     LoopControl::Normal
                 }
@@ -96,7 +96,7 @@ impl Renderer {
                 fields
             }
             Value::Null => Vec::new(),
-            other => bail!("template: range can't iterate over {}", format_like_go(&other, true)),
+            other => bail!("template: range can't iterate over {}", format_result(&other)),
         };
         if items.is_empty() {
             return self.render_nodes(otherwise, dot);
