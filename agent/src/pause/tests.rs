@@ -4,6 +4,7 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::runtime::ContainerSpec;
+use crate::runtime::fake::FakeRuntime;
 
 const LIMIT: Duration = Duration::from_secs(5);
 const SECOND: Duration = Duration::from_secs(1);

@@ -170,9 +170,9 @@ impl TcpListeners {
             };
             self.tcp.insert(SocketAddr::new(ip.map_err(io::Error::other)?.to_canonical(), port));
             let mut attributes = NlasIterator::new(attributes).map_err(io::Error::other)?;
-            if attributes
-                .any(|attribute| attribute.kind_bare() == INET_DIAG_SKV6ONLY && attribute.value() == [1])
-            {
+            if attributes.any(|attribute| {
+                attribute.kind_bare() == INET_DIAG_SKV6ONLY && attribute.value() == [1]
+            }) {
                 self.ipv6_only.insert(port);
             }
             if self.tcp.len() > 2 * MAX_SOCKETS {

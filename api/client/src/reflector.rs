@@ -68,8 +68,6 @@ struct ListProgress<Id> {
     listed_keys: Option<BTreeSet<Id>>,
     /// Whether at least one list has been completed.
     is_synced: bool,
-    /// The error of the last failed list. A successful list clears the error.
-    last_error: Option<kube::Error>,
 }
 
 /// A buffer that delays listed objects until their list is complete.
@@ -136,7 +134,7 @@ impl<K, Id: Ord> Reflector<K, Id> {
             events,
             key_of: Box::new(key_of),
             log_error: |kind, error| debug!(kind, error, "watch interrupted, will resume"),
-            progress: ListProgress { listed_keys: None, is_synced: false, last_error: None },
+            progress: ListProgress { listed_keys: None, is_synced: false },
             buffer: ListBuffer { objects: None, is_draining: false },
             retry: ListRetry { delays: None, paused_until: None },
         }
@@ -178,12 +176,6 @@ impl<K, Id: Ord> Reflector<K, Id> {
     /// until it has passed all of them to its caller.
     pub fn is_listing(&self) -> bool {
         self.progress.listed_keys.is_some()
-    }
-
-    /// Returns the error of the last failed list, or `None` if no list has failed since the last
-    /// successful list.
-    pub fn list_error(&self) -> Option<&kube::Error> {
-        self.progress.last_error.as_ref()
     }
 
     /// Waits for the next change. This method is cancel-safe: no change is lost if the future is
@@ -257,13 +249,12 @@ impl<K, Id: Ord> Reflector<K, Id> {
     /// again. The watch recovers from all other errors by itself.
     fn handle_error(&mut self, error: Error) -> Option<Change<K, Id>> {
         (self.log_error)(&self.kind, chain(&error));
-        let Error::InitialListFailed(list_error) = error else {
+        if !matches!(error, Error::InitialListFailed(_)) {
             return None;
-        };
+        }
 
         let delay = self.retry.delays.as_mut().and_then(Delays::next);
         self.retry.paused_until = delay.map(|delay| Instant::now() + delay);
-        self.progress.last_error = Some(list_error);
         Some(self.begin_list())
     }
 
@@ -299,7 +290,6 @@ impl<K, Id: Ord> Reflector<K, Id> {
     /// these objects. The caller can then remove all other objects from its cache.
     fn end_list(&mut self) -> Change<K, Id> {
         self.progress.is_synced = true;
-        self.progress.last_error = None;
 
         // The buffer is not needed until the next list, so free its memory.
         self.buffer.is_draining = false;
