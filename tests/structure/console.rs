@@ -1,8 +1,8 @@
-//! Checks that the programs print only through `lib/util/src/console/`, which keeps users' text from
+//! Checks that the programs print only through `skiff_util::console`, which keeps users' text from
 //! controlling the terminal.
 
-/// The crates that import the printing macros of `lib/util/src/console/`.
-const PRINTING_CRATES: [&str; 2] = ["cli/src/", "cli/lab/src/learn/"];
+/// The crates that import the printing macros of `skiff_util::console`.
+const PRINTING_CRATES: [&str; 2] = ["cli/src/", "cli/lab/src/"];
 
 /// The files that may bypass the console, each with the reason why that is safe.
 const RAW_OUTPUT: &[(&str, &str)] = &[
@@ -40,14 +40,14 @@ fn only_the_console_prints_text() {
             found.push(path);
         }
     }
-    assert!(found.is_empty(), "print with the macros of lib/util/src/console/ in {found:#?}");
+    assert!(found.is_empty(), "print with the macros of skiff_util::console in {found:#?}");
 }
 
 #[test]
 fn the_printing_crates_import_the_macros() {
     for directory in PRINTING_CRATES {
         let code = crate::read_product_code(&crate::repository().join(directory).join("lib.rs"));
-        assert!(code.contains("#[macro_use]\nextern crate skiff_console"), "{directory}");
+        assert!(code.contains("#[macro_use]\nextern crate skiff_util"), "{directory}");
     }
 }
 

@@ -81,7 +81,12 @@ fn reference_is_current() {
     let mut rows = BTreeMap::<&str, Vec<[String; 4]>>::new();
     let mut files = crate::product_files();
     files.retain(|(path, code)| {
-        let uses_metrics = code.contains("skiff_util::metrics::") || code.contains("prometheus::");
+        let module = if path.starts_with("lib/util/") {
+            "crate::metrics::"
+        } else {
+            "skiff_util::metrics::"
+        };
+        let uses_metrics = code.contains(module) || code.contains("prometheus::");
         // Skip `state_metrics.rs`. Its metric names are computed, so the unit tests of `cli` list
         // them.
         (uses_metrics || path.starts_with("lib/util/src/metrics/"))
