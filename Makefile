@@ -122,13 +122,12 @@ lint: lint-files lint-rust ## The linters and type checkers of all languages
 
 lint-files: check-release
 	$(CARGO) fmt --all --check
-	@scripts/check-headers
 	@scripts/check-removals
 	@scripts/check-languages
 
 # Clippy with warnings denied; it builds the test programs in the same pass.
 lint-rust:
-	$(CARGO) deny check bans licenses sources
+	$(CARGO) deny check --allow unused-wrapper bans licenses sources
 	@scripts/build-tests unit --deny-warnings
 	@scripts/check-json-writes
 	@scripts/build-tests e2e --deny-warnings

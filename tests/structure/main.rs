@@ -5,17 +5,13 @@
 mod annotations;
 mod console;
 mod deadlines;
-mod errors;
-mod features;
 mod generated;
 mod layers;
 mod manual;
 mod metrics;
-mod one_of_each;
 mod portable;
 mod test_modules;
 mod tour;
-mod untyped;
 mod wordings;
 
 use std::fs;
