@@ -158,7 +158,7 @@ faults: build ## Real masters killed, paused, cut off and out of disk: make faul
 
 accidents: $(if $(SKIFF),,build) ## A user's accidents and slips on three machines: make accidents [SEED=N] [SEEDS=1] [ONLY=STEP,...] [SKIFF=PROGRAM]
 	@scripts/install-deps --accidents
-	@scripts/build-images --own-names
+	@scripts/build-images
 	@tests/accidents/make-image target/accidents/image
 	@old=$$(scripts/build-release $(RELEASED)) && python3 -B tests/accidents/main.py --skiff $(or $(SKIFF),target/release/skiff) \
 		--released "$$old" --image target/accidents/image --results target/accidents \
@@ -166,17 +166,17 @@ accidents: $(if $(SKIFF),,build) ## A user's accidents and slips on three machin
 
 backups: $(if $(SKIFF),,build) ## Back up and restore busy databases, and kill Skiff during a pause: make backups [ROUNDS=20] [PYTEST="-k WORD"] [SKIFF=PROGRAM]
 	@scripts/install-deps --backups
-	@scripts/build-images --own-names --scenes
+	@scripts/build-images --scenes
 	@python=$$(scripts/install-pytest) && "$$python" -B -m pytest tests/backups $(PYTEST)
 
 backup-times: $(if $(SKIFF),,build) ## The pause and the total time of a backup, beside cp and tar: make backup-times [ROUNDS=3] [SKIFF=PROGRAM]
 	@scripts/install-deps --backups
-	@scripts/build-images --own-names --scenes
+	@scripts/build-images --scenes
 	@PYTHONPATH=tests/scenes python3 -B tests/backups/measure.py $(ROUNDS:%=--rounds %)
 
 dashboard: $(if $(SKIFF),,build) target/geckodriver ## The dashboard in Chromium and Firefox: make dashboard [PYTEST="-k WORD"] [SKIFF=PROGRAM]
 	@scripts/install-deps --dashboard
-	@scripts/build-images --own-names --dashboard
+	@scripts/build-images --dashboard
 	@python=$$(scripts/install-pytest) && PATH="$$PATH:$(CURDIR)/target/geckodriver/bin" "$$python" -B -m pytest tests/dashboard $(PYTEST)
 
 # Debian has no package of Firefox's WebDriver.
@@ -187,13 +187,13 @@ target/geckodriver:
 SOAK = cd tests && "$$(awk '$$2 == "e2e" { print $$3 }' ../target/test-programs/e2e)" --ignored --nocapture
 
 soak: soak-tools ## Everything at once, under seeded faults: make soak [SEED=N] [MINUTES=60] [ONLY=STEP,...] [WITHOUT=STEP,...]
-	@scripts/build-images --own-names --storage
+	@scripts/build-images --storage
 	@examples/operator/build-image "$$(jq -r 'select(.target.name == "site-operator" and .profile.test == false).executable // empty' target/test-programs/e2e.json)"
 	@old=$$(scripts/build-release $(RELEASED)) && export TEST_OLD_PROGRAM=$$old $(if $(SEED),SKIFF_SOAK_SEED=$(SEED)) \
 		SKIFF_SOAK_MINUTES=$(or $(MINUTES),60) SKIFF_SOAK_ONLY='$(ONLY)' SKIFF_SOAK_WITHOUT='$(WITHOUT)' && $(SOAK) soak::a_year
 
 endurance: soak-tools ## Memory and disk after many updates and pods: make endurance [UPDATES=1000000] [PODS=5000]
-	@scripts/build-images --own-names
+	@scripts/build-images
 	@export SKIFF_ENDURANCE_UPDATES=$(or $(UPDATES),1000000) SKIFF_ENDURANCE_PODS=$(or $(PODS),5000) && $(SOAK) soak::endurance
 
 soak-tools:
@@ -206,12 +206,12 @@ gateway-conformance: build ## Upstream's Gateway API conformance suite in a lab;
 
 mesh-scenes: $(if $(SKIFF),,build) ## The same scenes in a lab without and with the mesh: make mesh-scenes [ONLY=PATTERN] [SKIFF=PROGRAM]
 	@scripts/install-deps --scenes
-	@scripts/build-images --own-names --scenes
+	@scripts/build-images --scenes
 	@python3 -B tests/scenes/main.py $(if $(SKIFF),--skiff $(SKIFF)) $(if $(ONLY),--only '$(value ONLY)')
 
 clients: $(if $(SKIFF),,build) ## Python, Ansible, Java and JavaScript clients in a lab: make clients [ONLY=PATTERN] [ROUNDS=30] [SKIFF=PROGRAM]
 	@scripts/install-deps --clients
-	@scripts/build-images --own-names
+	@scripts/build-images
 	@PYTHONPATH=tests/scenes python3 -B tests/clients/main.py $(if $(SKIFF),--skiff $(SKIFF)) $(if $(ONLY),--only '$(value ONLY)') $(if $(ROUNDS),--rounds $(ROUNDS))
 
 lessons: $(if $(SKIFF),,build) ## Each lesson's wrong answers and solution: make lessons [ONLY=PATTERN] [JOBS=3] [SKIFF=PROGRAM]
@@ -225,15 +225,15 @@ course: ## Lint and test the course and the book's text, and try the checks with
 IN_READERS_SHELL = PATH="$$(scripts/with-rust rustc --print sysroot)/bin:$$PATH" python3 -B
 
 course-lab: $(if $(SKIFF)$(TEST_BINARIES),,build) ## The guestbook on the course's reference solution in a lab: make course-lab [SKIFF=PROGRAM]
-	@scripts/build-images --own-names
+	@scripts/build-images
 	@$(IN_READERS_SHELL) tests/book/guestbook.py $(if $(SKIFF),--skiff $(SKIFF))
 
 book-labs: $(if $(SKIFF)$(TEST_BINARIES),,build) ## Each lab exercise as the book prints it: make book-labs [CHAPTERS="2 3"] [SKIFF=PROGRAM]
-	@scripts/build-images --own-names
+	@scripts/build-images
 	@$(IN_READERS_SHELL) tests/book/labs.py $(if $(SKIFF),--skiff $(SKIFF)) $(CHAPTERS)
 
 compare: $(if $(SKIFF),,build) ## The same requests to Kubernetes and Skiff; needs micromamba: make compare [MANIFESTS=DIR] [SKIFF=PROGRAM]
-	@$(if $(filter node states pods swap,$(or $(PARTS),pods)),scripts/install-deps --beside-upstream && scripts/build-images --own-names)
+	@$(if $(filter node states pods swap,$(or $(PARTS),pods)),scripts/install-deps --beside-upstream && scripts/build-images)
 	@scripts/with-upstream python3 tests/compare/main.py $(if $(PARTS),--parts $(PARTS)) $(if $(ONLY),--only '$(value ONLY)') \
 		$(if $(MANIFESTS),--manifests $(MANIFESTS)) $(if $(RESULTS),--results $(RESULTS))
 
@@ -286,7 +286,7 @@ WITH_DOCKER_BIN = $(if $(DOCKER_BIN),test -x "$(DOCKER_BIN)/dockerd" || { echo "
 
 shims: $(if $(SKIFF),,build) ## Shared shims on Docker 26, with 1,000 pods and with faults: make shims [DOCKER_BIN=DIR] [SKIFF=PROGRAM]
 	@scripts/install-deps --shims
-	@scripts/build-images --own-names
+	@scripts/build-images
 	@tests/shims/run $(PYTEST)
 
 beside-upstream: deps example-images $(if $(SKIFF),,build) ## Time and memory beside Kubernetes; needs micromamba: make beside-upstream [SCALE=0.1] [DOCKER_BIN=DIR]
@@ -300,7 +300,4 @@ test-deps:
 	@scripts/install-deps --tests
 
 example-images: ## Build the examples' images, all named skiff-example/..., from Debian packages
-	@scripts/build-images --own-names --storage
-
-images: ## The same, and tag them redis:latest and mjbright/flask-web where these names are free
 	@scripts/build-images --storage

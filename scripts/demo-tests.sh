@@ -88,11 +88,11 @@ version) ;;
 esac
 END
     local build_images=$repository/scripts/build-images
-    says 'in a container of debian:13-slim.*loaded the images' "$build_images" --own-names
+    says 'in a container of debian:13-slim.*loaded the images' "$build_images"
     says '^images$' cat loaded
-    says '^$' "$build_images" --own-names
-    says 'loaded the images' "$build_images" --own-names --force
+    says '^$' "$build_images"
+    says 'loaded the images' "$build_images" --force
     says 'in a container' "$build_images" --archive saved.tar.gz
     says '^images$' cat saved.tar.gz
-    SKIFF_BASE=other says 'error: .*container of other' fails "$build_images" --own-names --force
+    SKIFF_BASE=other says 'error: .*container of other' fails "$build_images" --force
 }
