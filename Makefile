@@ -9,7 +9,7 @@ export CARGO_TERM_COLOR ?= auto
 # A test whose requirement is missing fails, where `cargo test` would skip it.
 export SKIFF_TEST_STRICT := 1
 # CLIPPY=1 compiles the tests with Clippy, so that one pass over the code both lints and builds it.
-override CLIPPY := $(if $(filter-out 0,$(CLIPPY))$(filter check lint lint-rust test-rest test-all,$(MAKECMDGOALS)),1)
+override CLIPPY := $(if $(filter-out 0,$(CLIPPY))$(filter lint lint-rust test-rest test-all,$(MAKECMDGOALS)),1)
 export CLIPPY
 WRAPPED_CARGO = $(if $(CLIPPY),RUSTC_WORKSPACE_WRAPPER=clippy-driver) $(CARGO)
 
@@ -37,7 +37,7 @@ PROFILE := $(shell awk '/^MemTotal/ { print $$2 < 6500000 ? "release" : "package
 RELEASED ?= deb077a7
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard classroom learning csi volume_move
 
-.PHONY: help build packaged install packages container checksums notices check-release advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight instructions growth lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim transcript faults accidents backups backup-times dashboard soak soak-tools endurance gateway-conformance mesh-scenes clients lessons course course-lab book-labs upgrade compare shims beside-upstream
+.PHONY: help build packaged install packages container checksums notices check-release advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas weight instructions growth lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim transcript faults accidents backups backup-times dashboard soak soak-tools endurance gateway-conformance mesh-scenes clients lessons course course-lab book-labs upgrade compare shims beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -110,9 +110,6 @@ test-rest: ## The rest of CI, after `make test CLIPPY=1`: the linters and the ot
 
 test-all: ## All that CI checks, with the optimized programs, their weight, etcd and the long searches
 	@scripts/test-all
-
-check: lint ## Lint, and the tests that need neither root nor Docker, except those that passed and are unchanged
-	@SKIFF_TEST_SKIP=root,docker,fake-gpus,$$SKIFF_TEST_SKIP ONLY_CHANGED=1 scripts/run-tests unit
 
 weight: build ## The programs' bytes, a master's allocations, and their ceilings
 	@packaging/check-libraries target/release/skiff >/dev/null
