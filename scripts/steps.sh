@@ -72,3 +72,24 @@ use_unoptimized_programs() {
     export TEST_BINARIES=$PWD/target/test-programs/bin
     install -D --strip -t "$TEST_BINARIES" "${CARGO_TARGET_DIR:-target}"/debug/{skiff,skiffctl}
 }
+
+# The first steps of .ci/run and `make test-all`, which need no cluster.
+lint_and_prepare() {
+    target test-deps
+    target lint
+    timed scripts vagrant/tests/scripts
+    target example-images
+}
+
+# test_with_clusters SUITE: the last steps of .ci/run and `make test-all`.
+test_with_clusters() {
+    in_spare_time doc
+    local documentation=$!
+    suite "$1"
+    timed scenes scripts/pytest -m quick_scenes
+    wait $documentation
+
+    # The course's builds would slow down the end-to-end tests that run alone, so they come afterwards.
+    target course
+    target course-lab
+}

@@ -24,7 +24,7 @@ jobs:
       - run: make lint-workflows
       - name: Stop Docker, which the runner's user could use
         run: sudo systemctl stop docker.socket docker.service
-      - run: cargo test --workspace
+      - run: cargo test
       - run: make site
 
   end-to-end:

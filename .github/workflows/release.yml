@@ -85,7 +85,8 @@ jobs:
         with:
           pattern: release-*
           merge-multiple: true
-      - run: make checksums
+      - run: sha256sum skiff* >SHA256SUMS
+        working-directory: target/packages
       - name: Push the image for both architectures
         run: |
           image=ghcr.io/${GITHUB_REPOSITORY,,}
