@@ -18,6 +18,7 @@ use crate::x509::PROVIDER;
 /// - `identity` provides the client's own certificate, for servers that request one.
 /// - `protocols` are the application protocols, such as `h2`, that the client offers in the
 ///   handshake (ALPN).
+#[expect(clippy::disallowed_methods, reason = "`Trust` checks the certificates")]
 pub fn client_config(
     trust: Trust,
     identity: Option<Arc<dyn ResolvesClientCert>>,

@@ -53,6 +53,7 @@ static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
 impl ClientTls {
     /// Creates TLS settings for a backend. The backend's certificate must contain one of `names`.
     /// If `names` is empty, the certificate must contain `sni`.
+    #[expect(clippy::disallowed_methods, reason = "it adds the curve P-521 to the usual checks")]
     pub fn new(
         sni: &str,
         trust: Trust,

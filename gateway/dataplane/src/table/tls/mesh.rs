@@ -55,6 +55,7 @@ pub struct MeshIdentity {
 impl MeshIdentity {
     /// Creates an identity that has no certificate yet. Handshakes fail until a certificate is
     /// installed.
+    #[expect(clippy::disallowed_methods, reason = "the mesh checks SPIFFE ids, not host names")]
     pub fn new(id: &str) -> Arc<Self> {
         let keys = Arc::<CurrentCredentials>::default();
         let any_member = Arc::new(MeshPeerVerifier { keys: keys.clone(), expected: None });
@@ -95,6 +96,7 @@ impl MeshIdentity {
     }
 
     /// Returns TLS client settings that accept only a server with the SPIFFE id `peer_id`.
+    #[expect(clippy::disallowed_methods, reason = "the mesh checks SPIFFE ids, not host names")]
     pub fn client(&self, peer_id: &str) -> Arc<ClientTls> {
         let verifier =
             MeshPeerVerifier { keys: self.keys.clone(), expected: Some(peer_id.to_owned()) };
