@@ -12,10 +12,9 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
 use skiff_gateway_dataplane::table::{ConfigResult, Policy, invalid};
 
-use crate::json::Json as _;
+use crate::resources::Metadata;
 
 /// The annotations of other ingress controllers that are safe to ignore, because they do not
 /// restrict access. Each pair contains a domain, such as `haproxy.org`, and the safe names in that
@@ -163,13 +162,13 @@ pub(crate) fn check_annotation(
 /// Checks all annotations of a Service or a Gateway API route, because Kong, HAProxy and Traefik
 /// also read access rules from these objects.
 pub(crate) fn check_object_annotations(
-    object: &Value,
+    metadata: &Metadata,
     enforced: EnforcedAccessRules,
 ) -> ConfigResult<()> {
-    let annotations = object["metadata"]["annotations"].entries();
+    let annotations = metadata.annotations.iter();
     annotations
         .filter(|(name, _)| is_controller_annotation(name) && !name.starts_with("nginx.ingress."))
-        .try_for_each(|(name, value)| check_annotation(name, value.text(), enforced))
+        .try_for_each(|(name, value)| check_annotation(name, value, enforced))
 }
 
 impl AccessRuleKind {

@@ -1,5 +1,5 @@
-//! Helpers that read the fields of JSON objects. The API server has already validated these objects
-//! and filled in their defaults.
+//! Helpers for the code that must handle any JSON, such as the search for unknown fields and the
+//! merging of statuses. Code that reads a known field uses the types in the module `resources`.
 
 use serde_json::Value;
 use skiff_api::untyped;
@@ -12,11 +12,6 @@ pub(crate) trait Json {
     fn list(&self) -> &[Value];
     /// Iterates over the fields of the object. Any other value has no fields.
     fn entries(&self) -> impl Iterator<Item = (&String, &Value)>;
-    /// Returns the items of the array as strings.
-    fn texts(&self) -> Vec<String>;
-    /// Returns the value as an unsigned integer, or `None` if it is not one or does not fit into
-    /// `T`.
-    fn number<T: TryFrom<u64>>(&self) -> Option<T>;
 }
 
 impl Json for Value {
@@ -30,14 +25,6 @@ impl Json for Value {
 
     fn entries(&self) -> impl Iterator<Item = (&String, &Value)> {
         self.as_object().into_iter().flatten()
-    }
-
-    fn texts(&self) -> Vec<String> {
-        self.list().iter().map(|item| item.text().to_owned()).collect()
-    }
-
-    fn number<T: TryFrom<u64>>(&self) -> Option<T> {
-        self.as_u64()?.try_into().ok()
     }
 }
 

@@ -9,11 +9,11 @@ use serde_json::Value;
 use skiff_api::gateway::{
     GROUP, NAME, NAMESPACE, POD_LABEL, POLICY_GROUP, SECRET_SELECTOR, references, versions,
 };
-use skiff_api::messages;
+use skiff_api::{messages, meta};
 use skiff_client::Api;
 use skiff_gateway_dataplane::table::Source;
 
-use crate::json::Json as _;
+use crate::resources::{Metadata, Reference};
 
 macro_rules! kinds {
     ($($kind:ident: $name:literal, $group:expr, $version:literal, $plural:literal;)+) => {
@@ -144,7 +144,11 @@ impl ObjectKey {
     }
 
     pub(crate) fn from_object(kind: Kind, object: &Value) -> Self {
-        Self::new(kind, object["metadata"]["namespace"].text(), object["metadata"]["name"].text())
+        Self::new(kind, meta::namespace(object), meta::name(object))
+    }
+
+    pub(crate) fn from_metadata(kind: Kind, metadata: &Metadata) -> Self {
+        Self::new(kind, &metadata.namespace, &metadata.name)
     }
 
     /// Returns the key of the object that `reference` points to. Returns `None` if the object's
@@ -152,13 +156,13 @@ impl ObjectKey {
     ///
     /// If the reference omits the kind, the first of `kinds` is used. If it omits the namespace,
     /// the namespace of `self` is used.
-    pub(crate) fn resolve_reference(&self, reference: &Value, kinds: &[Kind]) -> Option<Self> {
+    pub(crate) fn resolve_reference(&self, reference: &Reference, kinds: &[Kind]) -> Option<Self> {
         let kind = kinds.iter().find(|kind| {
-            reference["kind"].as_str().is_none_or(|name| name == kind.name())
-                && reference["group"].as_str().is_none_or(|group| group == kind.group())
+            reference.kind.as_deref().is_none_or(|name| name == kind.name())
+                && reference.group.as_deref().is_none_or(|group| group == kind.group())
         })?;
-        let namespace = reference["namespace"].as_str().unwrap_or(&self.namespace);
-        Some(Self::new(*kind, namespace, reference["name"].text()))
+        let namespace = reference.namespace.as_deref().unwrap_or(&self.namespace);
+        Some(Self::new(*kind, namespace, &reference.name))
     }
 
     /// Returns whether the object is of `kind` and in `namespace`. An empty `namespace` matches all

@@ -1,10 +1,10 @@
 //! The gateway's control plane. It watches objects, gives the proxy its routing table, and writes
 //! the statuses of the objects.
 //!
-//! The module `objects` stores the watched objects. `model` translates the changed objects with the
-//! help of `ingress` and `gateway_api`, and plans the routing table. `publish` plans the writes to
-//! the API server, and `writer` sends them. If no API server is reachable, the proxy keeps serving
-//! requests with the last table.
+//! The module `objects` stores the watched objects, and `resources` has their types. `model`
+//! translates the changed objects with the help of `ingress` and `gateway_api`, and plans the
+//! routing table. `publish` plans the writes to the API server, and `writer` sends them. If no API
+//! server is reachable, the proxy keeps serving requests with the last table.
 //!
 //! The module [`mesh`] is the control plane of the service mesh. It is built from the same parts.
 
@@ -18,6 +18,7 @@ mod issued;
 mod kind;
 mod objects;
 mod problem;
+mod resources;
 mod settings;
 mod shapes;
 mod watch;

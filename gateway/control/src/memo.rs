@@ -10,14 +10,13 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use serde_json::Value;
 use skiff_api::messages::{DOES_NOT_EXIST, HAS_NO_KEY};
-use skiff_gateway_dataplane::table::{ConfigResult, invalid};
+use skiff_gateway_dataplane::table::{ConfigResult, Within as _, invalid};
 
 use crate::issued::HostCertificates;
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::{CachedObject, ObjectChanges, WatchedObjects};
+use crate::resources::{Decode, Entries, Metadata, Object, decode_and_check, fail_on_wrong_type};
 use crate::settings::Settings;
 
 /// A cached result depends on objects. This function returns a hash that identifies one such
@@ -54,27 +53,28 @@ impl<'a> Reader<'a> {
         &self.objects.settings
     }
 
-    pub(crate) fn get(&self, key: &ObjectKey) -> Option<Value> {
-        self.record_read(key.kind, &key.namespace, &key.name);
-        self.objects.get(key).map(CachedObject::value)
+    pub(crate) fn get<Spec: Decode>(&self, key: &ObjectKey) -> Option<Object<Spec>> {
+        self.stored(key).map(CachedObject::decode)
     }
 
-    /// Like [`Self::get`], but fails if the object does not exist.
-    pub(crate) fn require(&self, key: &ObjectKey) -> ConfigResult<Value> {
-        self.get(key).ok_or_else(|| {
-            let mut error = invalid!("{key} {DOES_NOT_EXIST}");
-            error.missing = Some(Box::new(key.to_route_source()));
-            error
-        })
+    pub(crate) fn metadata(&self, key: &ObjectKey) -> Option<Metadata> {
+        self.stored(key).map(CachedObject::metadata)
+    }
+
+    /// Like [`Self::get`], but fails if the object does not exist or cannot be decoded.
+    pub(crate) fn require<Spec: Decode>(&self, key: &ObjectKey) -> ConfigResult<Object<Spec>> {
+        let object: Object<Spec> = self.require_stored(key)?.decode();
+        object.check_types().within(key)?;
+        Ok(object)
     }
 
     /// Returns the objects of a kind in `namespace`, oldest first. An empty `namespace` means all
     /// namespaces.
-    pub(crate) fn list(&self, kind: Kind, namespace: &str) -> Vec<Value> {
+    pub(crate) fn list<Spec: Decode>(&self, kind: Kind, namespace: &str) -> Vec<Object<Spec>> {
         self.record_read(kind, namespace, "");
         let mut objects = Vec::from_iter(self.objects.list(kind, namespace));
         objects.sort_by_key(|(_, object)| object.created);
-        objects.iter().map(|(_, object)| object.value()).collect()
+        objects.iter().map(|(_, object)| object.decode::<Spec>()).collect()
     }
 
     /// Returns the certificates that the ingress CA has issued. They are not recorded as a
@@ -87,17 +87,21 @@ impl<'a> Reader<'a> {
     /// Returns the decoded entries of a Secret or ConfigMap. If the object does not exist, it is
     /// recorded as missing.
     pub(crate) fn decoded_data(&self, key: &ObjectKey) -> ConfigResult<BTreeMap<String, Vec<u8>>> {
-        let object =
-            self.require(key).inspect_err(|_| self.missing.borrow_mut().push(key.clone()))?;
+        let stored = self
+            .require_stored(key)
+            .inspect_err(|_| self.missing.borrow_mut().push(key.clone()))?;
+        let (entries, wrong_types) = decode_and_check::<Entries>(&stored.value(), "");
+        fail_on_wrong_type(&wrong_types).within(key)?;
         let mut data = BTreeMap::new();
-        for (field, is_encoded) in [("data", key.kind == Kind::Secret), ("binaryData", true)] {
-            for (name, value) in object[field].entries() {
+        let maps = [(entries.data, key.kind == Kind::Secret), (entries.binary_data, true)];
+        for (map, is_encoded) in maps {
+            for (name, text) in map {
                 let bytes = if is_encoded {
-                    BASE64_STANDARD.decode(value.text()).unwrap_or_default()
+                    BASE64_STANDARD.decode(text).unwrap_or_default()
                 } else {
-                    value.text().into()
+                    text.into_bytes()
                 };
-                data.insert(name.clone(), bytes);
+                data.insert(name, bytes);
             }
         }
         Ok(data)
@@ -106,6 +110,19 @@ impl<'a> Reader<'a> {
     /// Returns the decoded value of the entry `name` in a Secret or ConfigMap.
     pub(crate) fn decoded_entry(&self, key: &ObjectKey, name: &str) -> ConfigResult<Vec<u8>> {
         self.decoded_data(key)?.remove(name).ok_or_else(|| invalid!("{key} {HAS_NO_KEY} {name}"))
+    }
+
+    fn stored(&self, key: &ObjectKey) -> Option<&CachedObject> {
+        self.record_read(key.kind, &key.namespace, &key.name);
+        self.objects.get(key)
+    }
+
+    fn require_stored(&self, key: &ObjectKey) -> ConfigResult<&CachedObject> {
+        self.stored(key).ok_or_else(|| {
+            let mut error = invalid!("{key} {DOES_NOT_EXIST}");
+            error.missing = Some(Box::new(key.to_route_source()));
+            error
+        })
     }
 
     fn record_read(&self, kind: Kind, namespace: &str, name: &str) {
@@ -179,7 +196,7 @@ impl<T> PerObjectConfigCache<T> {
         &mut self,
         pass: &mut ConfigUpdate<'_>,
         kinds: &[Kind],
-        translate: &dyn Fn(&Reader<'_>, &ObjectKey, &Value) -> Option<T>,
+        translate: &dyn Fn(&Reader<'_>, &ObjectKey, &CachedObject) -> Option<T>,
     ) {
         let have_settings_changed = pass.edited.contains(&Settings::key());
         let stale = self.0.iter().filter(|(_, memo)| {
@@ -190,7 +207,7 @@ impl<T> PerObjectConfigCache<T> {
             pass.missing.remove(&key);
             if let Some(object) = pass.objects.get(&key) {
                 let reader = Reader::new(&key, pass.objects);
-                let plan = translate(&reader, &key, &object.value()).map(Box::new);
+                let plan = translate(&reader, &key, object).map(Box::new);
                 let missing = reader.missing.into_inner();
                 if !missing.is_empty() {
                     pass.missing.insert(key.clone(), missing);

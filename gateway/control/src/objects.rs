@@ -1,7 +1,7 @@
 //! The cache of all watched objects.
 //!
 //! The objects are stored as JSON text to save memory. In parsed form, 5,000 routes would take 50
-//! MB.
+//! MB. So an object is decoded when code needs it, and the decoded form is not kept.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -13,6 +13,8 @@ use skiff_client::Change;
 use crate::issued::HostCertificates;
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
+use crate::resources::service::EndpointSlice;
+use crate::resources::{Decode, Metadata, Object, decode};
 use crate::settings::Settings;
 
 /// The label of an EndpointSlice that contains the name of the slice's Service.
@@ -59,7 +61,19 @@ pub(crate) struct CachedObject {
 }
 
 impl CachedObject {
-    /// Parses the object and returns it without its status.
+    pub(crate) fn decode<Spec: Decode>(&self) -> Object<Spec> {
+        Object::from_json(self.value())
+    }
+
+    pub(crate) fn decode_status<Status: Decode>(&self) -> Status {
+        decode(&self.status())
+    }
+
+    pub(crate) fn metadata(&self) -> Metadata {
+        Metadata::of(&self.value())
+    }
+
+    /// Returns the object as JSON, without its status.
     pub(crate) fn value(&self) -> Value {
         serde_json::from_str(&self.content).unwrap_or_default()
     }
@@ -138,7 +152,12 @@ impl WatchedObjects {
         self.all.get(key)
     }
 
-    /// Returns an object without its status, or `null` if the object does not exist.
+    /// Decodes an object. If the object does not exist, all fields of the result are empty.
+    pub(crate) fn decode<Spec: Decode>(&self, key: &ObjectKey) -> Object<Spec> {
+        Object::from_json(self.value(key))
+    }
+
+    /// Returns an object as JSON without its status, or `null` if the object does not exist.
     pub fn value(&self, key: &ObjectKey) -> Value {
         self.get(key).map(CachedObject::value).unwrap_or_default()
     }
@@ -160,11 +179,12 @@ impl WatchedObjects {
         self.list(kind, "").map(|(key, _)| key.clone())
     }
 
-    pub(crate) fn endpoint_slices_of(&self, service: &ObjectKey) -> Vec<Value> {
+    pub(crate) fn endpoint_slices_of(&self, service: &ObjectKey) -> Vec<EndpointSlice> {
         let pairs =
             self.slices.range((service.clone(), ObjectKey::new(Kind::EndpointSlice, "", ""))..);
         let service_pairs = pairs.take_while(|(owner, _)| owner == service);
-        service_pairs.filter_map(|(_, slice)| Some(self.get(slice)?.value())).collect()
+        let slices = service_pairs.filter_map(|(_, slice)| self.get(slice));
+        slices.map(|slice| decode::<EndpointSlice>(&slice.value())).collect()
     }
 
     /// Stores an object, or removes it if `value` is `None`, and records the change.
@@ -177,7 +197,7 @@ impl WatchedObjects {
                 ObjectKey::new(
                     Kind::Service,
                     &key.namespace,
-                    slice.value()["metadata"]["labels"][SERVICE_LABEL].text(),
+                    slice.metadata().label(SERVICE_LABEL).unwrap_or_default(),
                 )
             };
             if let Some(service) = old.as_ref().map(service_of) {

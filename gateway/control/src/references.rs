@@ -1,21 +1,22 @@
 //! Follows references to other objects. This module checks ReferenceGrants, and loads certificates
 //! and CA bundles.
 
-use serde_json::Value;
+use serde_json::json;
 use skiff_api::gateway::references::permits;
 use skiff_api::reasons;
 use skiff_gateway_dataplane::table::{Certificate, ConfigResult, Within as _, invalid};
 
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::problem::Problem;
+use crate::resources::Reference;
+use crate::resources::gateway::ReferenceGrant;
 
 /// Returns the key of the object that `reference` points to. If the object's kind is not in
 /// `kinds`, the result is a problem with the reason `wrong_kind`.
 pub(crate) fn resolve_supported_reference(
     from: &ObjectKey,
-    reference: &Value,
+    reference: &Reference,
     kinds: &[Kind],
     wrong_kind: &'static str,
 ) -> Result<ObjectKey, Problem> {
@@ -25,7 +26,8 @@ pub(crate) fn resolve_supported_reference(
             wrong_kind,
             format!(
                 "kind {} of group {} is not supported; use a {names}",
-                reference["kind"], reference["group"]
+                json!(reference.kind),
+                json!(reference.group)
             ),
         )
     })
@@ -37,13 +39,13 @@ pub(crate) fn resolve_supported_reference(
 pub(crate) fn resolve_permitted_reference(
     reader: &Reader<'_>,
     from: &ObjectKey,
-    reference: &Value,
+    reference: &Reference,
     kinds: &[Kind],
     wrong_kind: &'static str,
 ) -> Result<ObjectKey, Problem> {
     let to = resolve_supported_reference(from, reference, kinds, wrong_kind)?;
-    let allows_reference = |grant: &Value| {
-        permits(&grant["spec"], &from.to_reference_object(), &to.to_reference_object())
+    let allows_reference = |grant: &ReferenceGrant| {
+        permits(&grant.raw_spec, &from.to_reference_object(), &to.to_reference_object())
     };
     if to.namespace == from.namespace
         || reader.list(Kind::ReferenceGrant, &to.namespace).iter().any(allows_reference)
@@ -71,7 +73,7 @@ pub(crate) fn certificate_in_secret(
 pub(crate) fn referenced_certificate(
     reader: &Reader<'_>,
     from: &ObjectKey,
-    reference: &Value,
+    reference: &Reference,
     invalid_reason: &'static str,
 ) -> Result<Certificate, Problem> {
     let secret =
@@ -84,10 +86,10 @@ pub(crate) fn referenced_certificate(
 pub(crate) fn load_ca_bundle(
     reader: &Reader<'_>,
     from: &ObjectKey,
-    references: &Value,
+    references: &[Reference],
     wrong_kind: &'static str,
 ) -> (Vec<u8>, Option<Problem>) {
-    let read = |reference| {
+    let read = |reference: &Reference| {
         let key = resolve_permitted_reference(
             reader,
             from,
@@ -105,7 +107,7 @@ pub(crate) fn load_ca_bundle(
     };
     let mut bundle = Vec::new();
     let mut first_problem = None;
-    for reference in references.list() {
+    for reference in references {
         match read(reference) {
             Ok(pem) => bundle.extend(pem.into_iter().chain(*b"\n")),
             Err(problem) => _ = first_problem.get_or_insert(problem),

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use k8s_openapi::api::autoscaling::v1::Scale as ScaleSubresource;
 use kube::Client;
 use kube::api::{Patch, PatchParams};
 use kube::core::Request;
@@ -44,13 +45,13 @@ async fn scale_deployment(client: &Client, scale: &Scale) -> kube::Result<()> {
     let requests =
         Request::new(format!("/apis/apps/v1/namespaces/{}/deployments", scale.namespace));
     let get = requests.get_subresource("scale", &name).map_err(kube::Error::BuildRequest)?;
-    let observed: Value = client.request(get).await?;
-    let is_awake = observed["spec"]["replicas"].as_u64() > Some(0);
+    let observed: ScaleSubresource = client.request(get).await?;
+    let is_awake = observed.spec.and_then(|spec| spec.replicas) > Some(0);
     if is_awake == scale.awake {
         return Ok(());
     }
     let replicas = u8::from(scale.awake);
-    let patch = json!({"metadata": {"resourceVersion": observed["metadata"]["resourceVersion"]}, "spec": {"replicas": replicas}});
+    let patch = json!({"metadata": {"resourceVersion": observed.metadata.resource_version}, "spec": {"replicas": replicas}});
     let patch =
         requests.patch_subresource("scale", &name, &PatchParams::default(), &Patch::Merge(&patch));
     client.request::<Value>(patch.map_err(kube::Error::BuildRequest)?).await?;

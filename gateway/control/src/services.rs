@@ -3,19 +3,20 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
-use serde_json::Value;
 use skiff_gateway_dataplane::table::{
     Address, ConfigResult, Endpoint, Endpoints, Fence, Upstream, Within as _, invalid,
 };
 
-use crate::isolation::{NamespaceIsolation, Purpose, has_selector, is_controller_managed_slice};
-use crate::json::Json as _;
+use crate::isolation::{NamespaceIsolation, Purpose, is_controller_managed_slice};
 use crate::kind::ObjectKey;
 use crate::memo::Reader;
 use crate::objects::WatchedObjects;
+use crate::resources::service::{
+    EndpointSlice, PortRef, Service, ServicePort, ServiceSpec, UNLISTED_PORT,
+};
 
 /// Identifies a list of endpoints by its Service and port name.
 ///
@@ -40,12 +41,12 @@ impl Services {
         &self,
         reader: &Reader<'_>,
         key: &ObjectKey,
-        port: &Value,
+        port: &PortRef,
         protocol: &str,
     ) -> ConfigResult<(Upstream, String)> {
-        let service = reader.require(key)?;
-        let service_port = find_service_port(key, &service["spec"], port, protocol)?;
-        self.build_upstream(reader, key, &service, service_port, None)
+        let service: Service = reader.require(key)?;
+        let service_port = find_service_port(key, &service.spec, port, protocol)?;
+        self.build_upstream(reader, key, &service.spec, service_port, None)
     }
 
     /// Resolves the backend of an Ingress as ingress-nginx does. `port` may also be the
@@ -55,21 +56,17 @@ impl Services {
         &self,
         reader: &Reader<'_>,
         key: &ObjectKey,
-        port: &Value,
+        port: &PortRef,
     ) -> ConfigResult<Upstream> {
-        let service = reader.require(key)?;
-        let spec = &service["spec"];
+        let service: Service = reader.require(key)?;
+        let spec = &service.spec;
         let service_port = find_service_port(key, spec, port, "TCP").or_else(|error| {
             // Fall back to a TCP port of the Service whose `targetPort` matches.
-            let candidates =
-                spec["ports"].list().iter().filter(|entry| entry["targetPort"] == *port);
-            let mut tcp_candidates = candidates
-                .filter_map(|entry| find_service_port(key, spec, &entry["port"], "TCP").ok());
-            tcp_candidates.find(|(entry, _)| entry["targetPort"] == *port).ok_or(error)
+            let entry = spec.tcp_ports().find(|entry| entry.target_port == *port);
+            entry.map(|entry| (entry, entry.port)).ok_or(error)
         })?;
-        let target_port = service_port.0["targetPort"].number();
-        let (upstream, _) =
-            self.build_upstream(reader, key, &service, service_port, target_port)?;
+        let target_port = service_port.0.target_port.number();
+        let (upstream, _) = self.build_upstream(reader, key, spec, service_port, target_port)?;
         Ok(upstream)
     }
 
@@ -79,27 +76,27 @@ impl Services {
         &self,
         reader: &Reader<'_>,
         key: &ObjectKey,
-        service: &Value,
-        (service_port, number): (&Value, u16),
+        spec: &ServiceSpec,
+        (service_port, number): (&ServicePort, u16),
         target: Option<u16>,
     ) -> ConfigResult<(Upstream, String)> {
-        let spec = &service["spec"];
-        let is_external = spec["type"] == "ExternalName";
-        let port_name = service_port["name"].text().to_owned();
+        let is_external = spec.is_external_name();
+        let port_name = service_port.name.clone();
         let endpoints = if is_external {
             let address = Address::Name(
-                spec["externalName"].text().into(),
-                service_port["targetPort"].number().unwrap_or(number),
+                spec.external_name.as_str().into(),
+                service_port.target_port.number().unwrap_or(number),
             );
             Endpoints::single(address)
         } else {
             let has_manual_endpoints =
-                !has_selector(service) || self.isolation.has_manual_endpoints(key);
+                !spec.has_selector() || self.isolation.has_manual_endpoints(key);
             let fence = has_manual_endpoints
                 .then(|| self.isolation.cross_namespace_check_for_service(reader, key));
             self.get_or_create_list(key, &port_name, fence, target.filter(|_| has_manual_endpoints))
         };
-        let http2 = matches!(service_port["appProtocol"].text(), "kubernetes.io/h2c" | "grpc");
+        let http2 =
+            matches!(service_port.app_protocol.as_deref(), Some("kubernetes.io/h2c" | "grpc"));
         let upstream = Upstream { http2, ..upstream_for_service(key, number, endpoints) };
         if is_external {
             self.isolation
@@ -161,17 +158,6 @@ impl Services {
     }
 }
 
-pub(crate) fn cluster_ips(service: &Value) -> Vec<IpAddr> {
-    service["spec"]["clusterIPs"].list().iter().filter_map(|ip| ip.text().parse().ok()).collect()
-}
-
-/// Iterates over the TCP ports in a Service's `spec`, as pairs of the number and the entry.
-pub(crate) fn tcp_ports(spec: &Value) -> impl Iterator<Item = (u16, &Value)> {
-    let entries =
-        spec["ports"].list().iter().filter(|port| matches!(port["protocol"].text(), "" | "TCP"));
-    entries.filter_map(|port| Some((port["port"].number()?, port)))
-}
-
 pub(crate) fn upstream_for_service(
     service: &ObjectKey,
     port: u16,
@@ -182,21 +168,24 @@ pub(crate) fn upstream_for_service(
 }
 
 /// Finds a port of a Service by number or by name. Returns the entry in `spec.ports` and the port's
-/// number. An ExternalName Service accepts every number, so its entry may be `null`.
+/// number. An ExternalName Service accepts every number, so the entry may be empty.
 pub(crate) fn find_service_port<'a>(
     key: &ObjectKey,
-    spec: &'a Value,
-    port: &Value,
+    spec: &'a ServiceSpec,
+    port: &PortRef,
     protocol: &str,
-) -> ConfigResult<(&'a Value, u16)> {
-    let field = if port.is_string() { "name" } else { "port" };
-    let is_wanted = |entry: &&Value| {
-        entry[field] == *port && entry["protocol"].as_str().unwrap_or("TCP") == protocol
+) -> ConfigResult<(&'a ServicePort, u16)> {
+    let is_wanted = |entry: &ServicePort| match port {
+        PortRef::Unset => false,
+        PortRef::Number(number) => entry.port == *number,
+        PortRef::Name(name) => entry.name == *name,
     };
-    let entry = spec["ports"].list().iter().find(is_wanted).unwrap_or(&Value::Null);
-    let external_number = port.number().filter(|_| spec["type"] == "ExternalName");
-    let number = entry["port"].number().or(external_number);
-    Ok((entry, number.ok_or_else(|| invalid!("{key} has no {protocol} port {port}"))?))
+    let listed = spec.ports.iter().find(|entry| is_wanted(entry) && entry.protocol() == protocol);
+    match (listed, port.number()) {
+        (Some(entry), _) => Ok((entry, entry.port)),
+        (None, Some(number)) if spec.is_external_name() => Ok((&UNLISTED_PORT, number)),
+        (None, _) => Err(invalid!("{key} has no {protocol} port {port}")),
+    }
 }
 
 /// Fills `list` with the ready endpoints of a port. If no endpoint is ready, it uses the endpoints
@@ -207,28 +196,27 @@ pub(crate) fn find_service_port<'a>(
 /// slice. Without `target`, there is no fallback.
 pub(crate) fn fill_endpoint_list(
     list: &Endpoints,
-    slices: &[Value],
+    slices: &[EndpointSlice],
     port_name: &str,
     target: Option<u16>,
 ) {
-    let named_port = |slice: &Value| {
-        slice["ports"].list().iter().find(|port| port["name"].text() == port_name)?["port"].number()
-    };
+    let named_port =
+        |slice: &EndpointSlice| slice.ports.iter().find(|port| port.name == port_name)?.number();
     let target = target.filter(|_| slices.iter().all(|slice| named_port(slice).is_none()));
     let mut ready = HashMap::new();
     let mut serving = HashMap::new();
     let mut unready = HashMap::new();
     for slice in slices {
-        let first_port = || slice["ports"][0]["port"].number().filter(|_| port_name.is_empty());
+        let first_port = || slice.ports.first()?.number().filter(|_| port_name.is_empty());
         let fallback_port = target.map(|target| first_port().unwrap_or(target));
         let Some(port) = named_port(slice).or(fallback_port) else { continue };
-        for endpoint in slice["endpoints"].list() {
-            let Ok(ip) = endpoint["addresses"][0].text().parse::<IpAddr>() else { continue };
+        for endpoint in &slice.endpoints {
+            let Some(ip) = endpoint.ip() else { continue };
             let address = SocketAddr::new(ip, port);
-            let pod = endpoint["targetRef"]["name"].text();
-            if endpoint["conditions"]["ready"] != false {
+            let pod = endpoint.target_ref.name.as_str();
+            if endpoint.is_ready() {
                 ready.insert(address, pod);
-            } else if endpoint["conditions"]["serving"] == true {
+            } else if endpoint.is_serving() {
                 serving.insert(address, pod);
             } else {
                 unready.insert(address, pod);
@@ -255,11 +243,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::resources::decode;
 
     #[test]
     fn an_ingress_takes_hand_made_endpoints_without_the_ports_name() {
         let endpoints = json!([{"addresses": ["192.0.2.1"]}]);
-        let slices = [json!({"ports": [{"name": "ui", "port": 8096}], "endpoints": endpoints})];
+        let slice = json!({"ports": [{"name": "ui", "port": 8096}], "endpoints": endpoints});
+        let slices: [EndpointSlice; 1] = [decode(&slice)];
         for (name, target, expected) in [
             ("ui", Some(81), "192.0.2.1:8096"),
             ("", Some(81), "192.0.2.1:8096"),

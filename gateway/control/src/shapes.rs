@@ -3,6 +3,7 @@
 //! Users can install CRDs that are newer than Skiff. A new field may restrict access, as a login
 //! filter on a listener does. If Skiff ignored such a field, it would serve requests that the user
 //! wants to keep out. So the part of the object that has the field rejects its requests instead.
+//! A known field whose value has the wrong type counts as unknown too.
 //!
 //! A *shape* describes the known fields. It is a type, values joined by `|`, a list with the shape
 //! of its items, or a map of fields in which `*` stands for any key.
@@ -15,6 +16,7 @@ use crate::bundled::TRAFFIC_POLICY_CRD;
 use crate::json::Json as _;
 use crate::kind::Kind;
 use crate::problem::Problem;
+use crate::resources::{Object, WrongType};
 
 /// The shape that accepts every value, with all its fields.
 const ANY: &str = "any";
@@ -39,6 +41,13 @@ impl UnknownFields {
             _ => &GATEWAY_API[kind.name()],
         };
         Self(unknown_fields(shape, spec))
+    }
+
+    /// Examines a whole object, including the fields that could not be decoded.
+    pub(crate) fn in_object<Spec>(kind: Kind, object: &Object<Spec>) -> Self {
+        let mut unknown = Self::of(kind, &object.raw_spec);
+        unknown.0.extend(object.wrong_types.iter().map(WrongType::to_unknown_field));
+        unknown
     }
 
     /// Returns the problem that closes the whole object, if any field is unknown.

@@ -12,7 +12,6 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use skiff_api::{conditions, meta};
 use tokio::time::{Instant, sleep_until};
 use tracing::info;
 
@@ -20,7 +19,7 @@ use crate::kind::{Kind, ObjectKey};
 use crate::model::GatewayModel;
 use crate::objects::WatchedObjects;
 use crate::publish::address::pod_has_endpoint_slices;
-use crate::publish::node_of;
+use crate::resources::node::{Pod, PodStatus};
 
 /// The time that the DaemonSet controller gets to create a replacement if the only gateway pod
 /// stops.
@@ -59,22 +58,21 @@ impl ShutdownWaitReason {
         if model.frontends.is_empty() {
             return Self::Nothing;
         }
-        let own_pod =
-            objects.value(&ObjectKey::new(Kind::Pod, skiff_api::gateway::NAMESPACE, own_name));
-        let own_node = node_of(&own_pod);
+        let own_pod: Pod =
+            objects.decode(&ObjectKey::new(Kind::Pod, skiff_api::gateway::NAMESPACE, own_name));
 
         let mut has_other_pods = false;
         for (key, stored) in objects.list(Kind::Pod, "") {
-            let pod = stored.value();
-            if &*key.name == own_name || meta::is_deleting(&pod) {
+            let pod: Pod = stored.decode();
+            if &*key.name == own_name || pod.metadata.is_deleting() {
                 continue;
             }
             has_other_pods = true;
             // Check whether this pod may be the replacement for the stopping pod. A pod that has no
             // node yet also counts, because it may still be scheduled to the same node.
-            let node = node_of(&pod);
-            let may_be_successor = node.is_empty() || node == own_node;
-            if may_be_successor && !conditions::is_true(conditions::of(&stored.status()), "Ready") {
+            let node = pod.spec.node_name;
+            let may_be_successor = node.is_empty() || node == own_pod.spec.node_name;
+            if may_be_successor && !stored.decode_status::<PodStatus>().is_ready() {
                 return Self::Handover;
             }
         }
@@ -83,7 +81,7 @@ impl ShutdownWaitReason {
         }
         // Wait for the deletion of the pod's EndpointSlices only if the pod is terminating. If only
         // the container stops, the pod keeps its slices.
-        if meta::is_deleting(&own_pod)
+        if own_pod.metadata.is_deleting()
             && pod_has_endpoint_slices(objects, &model.frontends, own_name)
         {
             return Self::Handover;

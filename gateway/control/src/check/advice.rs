@@ -3,12 +3,13 @@
 
 use serde_json::Value;
 
-use super::cluster::{SimulatedCluster, backend_services, nginx_annotation, paths_with_hosts};
+use super::cluster::{
+    SimulatedCluster, backend_services, ingress_class_name, nginx_annotation, paths_with_hosts,
+};
 use super::{Effect, Report};
-use crate::ingress::ingress_class_name;
-use crate::isolation::has_selector;
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
+use crate::resources::service::Service;
 use crate::settings::{IngressDefaults, Settings, parse_flag};
 
 pub(super) const USE_NGINX_DEFAULTS_ADVICE: &str =
@@ -103,8 +104,8 @@ pub(super) fn report_known_differences(
     let has_annotation = |name: &str, part: &str| {
         nginx_annotation(ingress, name).is_some_and(|value| value.contains(part))
     };
-    let has_own_defaults =
-        settings.defaults_for_class(ingress_class_name(ingress)) == IngressDefaults::Skiff;
+    let has_own_defaults = settings.defaults_for_class(ingress_class_name(ingress).as_deref())
+        == IngressDefaults::Skiff;
     report.with_own_defaults += usize::from(has_own_defaults);
     if has_own_defaults
         && !ingress["spec"]["tls"].list().is_empty()
@@ -157,8 +158,10 @@ pub(super) fn report_known_differences(
         }
     }
     for (service, _) in backend_services(key, ingress) {
-        let has_manual_endpoints =
-            |object: &Value| !has_selector(object) && object["spec"]["type"] != "ExternalName";
+        let has_manual_endpoints = |object: &Value| {
+            let spec = Service::from_json(object.clone()).spec;
+            !spec.has_selector() && !spec.is_external_name()
+        };
         if cluster.objects.get(&service).is_some_and(has_manual_endpoints) {
             add(
                 Effect::Note,

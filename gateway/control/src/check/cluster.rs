@@ -24,6 +24,7 @@ use crate::memo::{ConfigUpdate, MissingReferences, PerObjectConfigCache};
 use crate::objects::WatchedObjects;
 use crate::policies::Policies;
 use crate::ports::PortAndHostAssignments;
+use crate::resources::ingress::Ingress;
 use crate::services::Services;
 use crate::settings::Settings;
 use crate::translation::{HostOwners, RefusedHosts};
@@ -171,7 +172,7 @@ impl<'a> SimulatedCluster<'a> {
         );
         let mut refusals = PerObjectConfigCache::default();
         refusals.update(&mut pass, &[Kind::TrafficPolicy], &|reader, _, policy| {
-            Some(policies::forbidden_server_errors(reader, policy))
+            Some(policies::forbidden_server_errors(reader, &policy.value()))
         });
         let routes = ingresses
             .assemble_http_and_https_ports(
@@ -252,6 +253,10 @@ impl<'a> SimulatedCluster<'a> {
         };
         Some(text.replacen(host, &name.join("."), 1))
     }
+}
+
+pub(super) fn ingress_class_name(ingress: &Value) -> Option<String> {
+    Ingress::from_json(ingress.clone()).class_name().map(str::to_owned)
 }
 
 /// Returns the trimmed value of an ingress-nginx annotation, unless it is empty. `name` has no

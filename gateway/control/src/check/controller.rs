@@ -8,9 +8,8 @@ use skiff_api::gateway::{CLASS, CONTROLLER, DEFAULT_CLASS_ANNOTATION};
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 
-use super::cluster::{DUPLICATE_MESSAGE, SimulatedCluster};
+use super::cluster::{DUPLICATE_MESSAGE, SimulatedCluster, ingress_class_name};
 use super::{Effect, Name, Report};
-use crate::ingress::ingress_class_name;
 use crate::isolation::audience::SOURCE_RANGES_ANNOTATION;
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
@@ -37,8 +36,9 @@ pub(super) fn adopt_nginx_classes(cluster: &mut SimulatedCluster<'_>, report: &m
     // such a class belongs to ingress-nginx if its name or the Ingress's annotations contain
     // "nginx".
     classes.extend(cluster.list(Kind::Ingress).filter_map(|(_, ingress)| {
-        let name = ingress_class_name(ingress).filter(|name| !["nginx", CLASS].contains(name))?;
-        let key = ObjectKey::new(Kind::IngressClass, "", name);
+        let name = ingress_class_name(ingress)
+            .filter(|name| !["nginx", CLASS].contains(&name.as_str()))?;
+        let key = ObjectKey::new(Kind::IngressClass, "", &name);
         let mentions_nginx =
             format!("{name}{}", ingress["metadata"]["annotations"]).contains("nginx");
         (mentions_nginx && !cluster.objects.contains_key(&key)).then_some(key)

@@ -25,7 +25,7 @@ use skiff_api::gateway::unknown_class;
 use skiff_api::meta;
 use skiff_api::reasons;
 
-use self::cluster::SimulatedCluster;
+use self::cluster::{SimulatedCluster, ingress_class_name};
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 pub use crate::problem::Effect;
@@ -114,14 +114,13 @@ pub fn check(input: &Input) -> Report {
         cluster.list(Kind::Ingress).filter(|(key, _)| input.includes_namespace(&key.namespace))
     {
         let Some(warnings) = translation.ingresses.warnings(key) else {
-            match crate::ingress::ingress_class_name(ingress)
-                .filter(|name| will_lack_ingress_class(&cluster, name))
+            match ingress_class_name(ingress).filter(|name| will_lack_ingress_class(&cluster, name))
             {
                 Some(name) => report.add_migration_finding(
                     key,
                     Effect::Closed,
                     "UnknownClass",
-                    &unknown_class(name),
+                    &unknown_class(&name),
                 ),
                 None => report.add_migration_finding(
                     key,

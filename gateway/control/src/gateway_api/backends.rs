@@ -1,27 +1,32 @@
 //! Resolves the `backendRefs` of a route to the backends that receive its requests.
 
-use serde_json::Value;
 use skiff_gateway_dataplane::table::{Backend, ConfigError, ConfigResult, Upstream, Within as _};
 
 use super::gateway::Gateway;
 use super::route::RouteRules;
 use crate::foreign;
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::problem::Problem;
 use crate::references::{resolve_permitted_reference, resolve_supported_reference};
+use crate::resources::Reference;
+use crate::resources::route::{BackendRef, RuleSpec};
+use crate::resources::service::PortRef;
 use crate::translation::TranslationContext;
 
 /// The component that opens the connections to a route's backends: a Gateway or a mesh member.
 #[derive(Clone, Copy)]
 pub(crate) enum BackendClient<'a> {
     Gateway(&'a Gateway),
-    /// The client is a pod in the service mesh. The variant contains a function that finds the
-    /// upstream for a Service and a port.
+    /// The client is a pod in the service mesh.
     ///
     /// Such a pod connects with its own address and identity. A reference to another namespace
     /// gives it no additional access, and therefore needs no ReferenceGrant.
-    Member(&'a dyn Fn(&ObjectKey, &Value) -> ConfigResult<Upstream>),
+    Member {
+        /// Finds the upstream for a Service and a port.
+        resolve: &'a dyn Fn(&ObjectKey, &PortRef) -> ConfigResult<Upstream>,
+        /// The backend for the rules that have none.
+        default_backend: Option<&'a BackendRef>,
+    },
 }
 
 /// Collects the translated rules of one route, for one Gateway or for the mesh.
@@ -32,26 +37,32 @@ pub(super) struct RulesBuilder<'a> {
 }
 
 impl RulesBuilder<'_> {
-    pub(super) fn resolve_backends(&mut self, rule: &Value) -> Vec<Backend> {
-        let backend = |reference: &Value| Backend {
-            weight: reference["weight"].number().unwrap_or(1),
-            upstream: self.resolve_upstream(reference),
-            filters: self.translate_filters(&reference["filters"]),
+    pub(super) fn resolve_backends(&mut self, rule: &RuleSpec) -> Vec<Backend> {
+        let default = match self.caller {
+            BackendClient::Gateway(_) => None,
+            BackendClient::Member { default_backend, .. } => default_backend,
         };
-        rule["backendRefs"].list().iter().map(backend).collect()
+        let default = default.filter(|_| rule.backend_refs.is_empty());
+        let backend = |reference: &BackendRef| Backend {
+            weight: reference.weight.unwrap_or(1),
+            upstream: self.resolve_upstream(&reference.to_reference()),
+            filters: self.translate_filters(&reference.filters),
+        };
+        rule.backend_refs.iter().chain(default).map(backend).collect()
     }
 
     /// Resolves a backend reference to an upstream. If a BackendTLSPolicy applies to the backend,
     /// the upstream gets that policy's TLS settings.
-    pub(super) fn resolve_upstream(&mut self, reference: &Value) -> ConfigResult<Upstream> {
+    pub(super) fn resolve_upstream(&mut self, reference: &Reference) -> ConfigResult<Upstream> {
         let TranslationContext { key, reader, services, policies, .. } = self.scope;
+        let service_port = PortRef::from(reference.port);
         let gateway = match self.caller {
             BackendClient::Gateway(gateway) => gateway,
-            BackendClient::Member(resolve) => {
+            BackendClient::Member { resolve, .. } => {
                 let service =
                     resolve_supported_reference(key, reference, &[Kind::Service], "InvalidKind")
                         .map_err(|problem| self.record_unresolved_ref(problem))?;
-                return resolve(&service, &reference["port"]).map_err(|error| {
+                return resolve(&service, &service_port).map_err(|error| {
                     self.record_unresolved_ref(Problem::new("BackendNotFound", error))
                 });
             }
@@ -63,14 +74,14 @@ impl RulesBuilder<'_> {
             .with_rules_of(&policies.traffic_policies_for(reader, key, ""));
         for annotated in [key, &service] {
             foreign::check_object_annotations(
-                &reader.get(annotated).unwrap_or_default(),
+                &reader.metadata(annotated).unwrap_or_default(),
                 enforced_rules,
             )
             .within(annotated)
             .map_err(|error| self.record_unresolved_ref(Problem::new("UnsupportedValue", error)))?;
         }
         let protocol = if key.kind == Kind::UdpRoute { "UDP" } else { "TCP" };
-        let resolved = services.resolve(reader, &service, &reference["port"], protocol);
+        let resolved = services.resolve(reader, &service, &service_port, protocol);
         let (mut upstream, port) = resolved
             .map_err(|error| self.record_unresolved_ref(Problem::new("BackendNotFound", error)))?;
         upstream.http2 |= key.kind == Kind::GrpcRoute;

@@ -3,15 +3,15 @@
 
 use std::net::IpAddr;
 
-use serde_json::Value;
 use skiff_api::gateway::CONTROLLER;
 use skiff_gateway_dataplane::table::Certificate;
 
 use super::listener::{self, AllowedNamespaces, Listener};
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::problem::Problem;
 use crate::references::referenced_certificate;
+use crate::resources::Object;
+use crate::resources::gateway::{GatewayAddress, GatewayClassSpec, GatewaySpec, ListenerSetSpec};
 use crate::shapes::UnknownFields;
 use crate::translation::TranslationContext;
 
@@ -32,39 +32,44 @@ pub(crate) struct Gateway {
 
 /// Translates a Gateway. Returns `None` if its GatewayClass does not exist or belongs to another
 /// controller.
-pub(super) fn plan_gateway(scope: TranslationContext<'_>, object: &Value) -> Option<Gateway> {
+pub(super) fn plan_gateway(
+    scope: TranslationContext<'_>,
+    object: &Object<GatewaySpec>,
+) -> Option<Gateway> {
     let TranslationContext { key, reader, .. } = scope;
-    let spec = &object["spec"];
-    let class =
-        reader.get(&ObjectKey::new(Kind::GatewayClass, "", spec["gatewayClassName"].text()))?;
-    if class["spec"]["controllerName"] != CONTROLLER {
+    let spec = &object.spec;
+    let class_key = ObjectKey::new(Kind::GatewayClass, "", &spec.gateway_class_name);
+    let class = reader.get::<GatewayClassSpec>(&class_key)?;
+    if class.spec.controller_name != CONTROLLER {
         return None;
     }
     let mut listeners = Vec::new();
-    listener::add_listeners(scope, spec, key, spec, &mut listeners);
-    let allowed = AllowedNamespaces::from_spec(&spec["allowedListeners"]["namespaces"], "None");
+    listener::add_listeners(scope, spec, (key, object), &spec.listeners, &mut listeners);
+    let allowed = AllowedNamespaces::from_spec(&spec.allowed_listeners.namespaces, "None");
     if !matches!(allowed, AllowedNamespaces::None) {
-        for listener_set in reader.list(Kind::ListenerSet, "") {
-            let owner = ObjectKey::from_object(Kind::ListenerSet, &listener_set);
-            if parent_gateway_of(&owner, &listener_set).as_ref() == Some(key)
+        for set in reader.list::<ListenerSetSpec>(Kind::ListenerSet, "") {
+            let owner = ObjectKey::from_metadata(Kind::ListenerSet, &set.metadata);
+            if parent_gateway_of(&owner, &set.spec).as_ref() == Some(key)
                 && allowed.allows_attachment(reader, key, &owner)
             {
-                listener::add_listeners(scope, spec, &owner, &listener_set["spec"], &mut listeners);
+                let specs = &set.spec.listeners;
+                listener::add_listeners(scope, spec, (&owner, &set), specs, &mut listeners);
             }
         }
     }
-    let addresses = spec["addresses"].list();
-    let has_parameters = class["spec"]["parametersRef"].is_object()
-        || spec["infrastructure"]["parametersRef"].is_object();
-    let has_unsupported_type = |address: &Value| {
-        address["type"].as_str().is_some_and(|address_type| address_type != "IPAddress")
+    let addresses = &spec.addresses;
+    let has_parameters =
+        class.spec.parameters_ref.is_some() || spec.infrastructure.parameters_ref.is_some();
+    let has_unsupported_type = |address: &GatewayAddress| {
+        address.type_.as_deref().is_some_and(|address_type| address_type != "IPAddress")
     };
-    let in_class = UnknownFields::of(Kind::GatewayClass, &class["spec"]).anywhere();
+    let in_class = UnknownFields::in_object(Kind::GatewayClass, &class).anywhere();
     let in_class = in_class.map(|problem| Problem {
         message: format!("in the GatewayClass, {}", problem.message),
         ..problem
     });
-    let unknown_field = UnknownFields::of(Kind::Gateway, spec).outside("listeners").or(in_class);
+    let unknown_field =
+        UnknownFields::in_object(Kind::Gateway, object).outside("listeners").or(in_class);
     let refused = if unknown_field.is_some() {
         unknown_field
     } else if has_parameters {
@@ -83,12 +88,12 @@ pub(super) fn plan_gateway(scope: TranslationContext<'_>, object: &Value) -> Opt
     } else {
         None
     };
-    let client = spec["tls"]["backend"].get("clientCertificateRef");
+    let client = spec.tls.backend.client_certificate_ref.as_ref();
     let client = client.map(|reference| {
         referenced_certificate(reader, key, reference, "InvalidClientCertificateRef")
     });
     let addresses =
-        addresses.iter().map(|address| address["value"].text()).filter(|text| !text.is_empty());
+        addresses.iter().map(|address| address.value.as_str()).filter(|text| !text.is_empty());
     Some(Gateway {
         refused,
         addresses: addresses.map(parse_routable_address).collect(),
@@ -98,8 +103,11 @@ pub(super) fn plan_gateway(scope: TranslationContext<'_>, object: &Value) -> Opt
 }
 
 /// Returns the key of a ListenerSet's parent Gateway.
-pub(crate) fn parent_gateway_of(key: &ObjectKey, listener_set: &Value) -> Option<ObjectKey> {
-    key.resolve_reference(&listener_set["spec"]["parentRef"], &[Kind::Gateway])
+pub(crate) fn parent_gateway_of(
+    key: &ObjectKey,
+    listener_set: &ListenerSetSpec,
+) -> Option<ObjectKey> {
+    key.resolve_reference(&listener_set.parent_ref, &[Kind::Gateway])
 }
 
 fn parse_routable_address(text: &str) -> Result<IpAddr, Problem> {

@@ -2,18 +2,21 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
+use serde_json::json;
 use skiff_api::gateway::authority::{self, HOSTS_OPTION};
 use skiff_api::reasons;
 use skiff_api::selector::LabelSelector;
 use skiff_gateway_dataplane::table::{ClientValidation, ConfigResult, Policy, ServerTls, invalid};
 
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::policies::TrafficPolicyPlan;
 use crate::problem::Problem;
 use crate::references::{load_ca_bundle, referenced_certificate};
+use crate::resources::gateway::{
+    FrontendTls, GatewaySpec, ListenerSpec, NamespaceChoice, RawListeners,
+};
+use crate::resources::{Object, Reference, decode};
 use crate::shapes::UnknownFields;
 use crate::translation::TranslationContext;
 
@@ -60,23 +63,25 @@ pub(super) enum AllowedNamespaces {
     Selected(LabelSelector),
 }
 
-/// Translates the listeners of `owner`, which is a Gateway or a ListenerSet, and appends them to
-/// `listeners`. `gateway` is the spec of the Gateway, and `owner_spec` is the spec of `owner`.
+/// Translates `specs`, and appends the results to `listeners`. `specs` are the listeners of
+/// `owner`, which is the Gateway itself or one of its ListenerSets.
 ///
 /// If listeners of two owners conflict, the listener that was added first wins. If two listeners of
 /// the same owner conflict, neither wins.
-pub(super) fn add_listeners(
+pub(super) fn add_listeners<Spec>(
     scope: TranslationContext<'_>,
-    gateway: &Value,
-    owner: &ObjectKey,
-    owner_spec: &Value,
+    gateway: &GatewaySpec,
+    (owner, object): (&ObjectKey, &Object<Spec>),
+    specs: &[ListenerSpec],
     listeners: &mut Vec<Listener>,
 ) {
     let earlier_count = listeners.len();
     let mut conflict_free_indexes = Vec::new();
-    let unknown_fields = UnknownFields::of(owner.kind, owner_spec);
-    for (index, spec) in owner_spec["listeners"].list().iter().enumerate() {
-        let mut new = Listener::new(scope, gateway, owner, spec);
+    let unknown_fields = UnknownFields::in_object(owner.kind, object);
+    let raw: RawListeners = decode(&object.raw_spec);
+    for (index, spec) in specs.iter().enumerate() {
+        let ingress_ca_hosts = raw.listeners.get(index).and_then(authority::listener_hosts);
+        let mut new = Listener::new(scope, gateway, owner, spec, ingress_ca_hosts);
         new.refused = unknown_fields.affecting("listeners", index).or(new.refused);
         // Check for conflicts with the listeners that the Gateway and other ListenerSets have added
         // earlier. Such a listener keeps its host name reserved, even if it has a conflict itself.
@@ -105,14 +110,16 @@ impl Listener {
             .or(self.unresolved.as_ref().filter(|_| self.is_broken))
     }
 
+    /// `ingress_ca_hosts` is set if the listener requests certificates from the ingress CA.
     fn new(
         scope: TranslationContext<'_>,
-        gateway: &Value,
+        gateway: &GatewaySpec,
         owner: &ObjectKey,
-        spec: &Value,
+        spec: &ListenerSpec,
+        ingress_ca_hosts: Option<Vec<&str>>,
     ) -> Self {
-        let name = spec["name"].text();
-        let protocol = spec["protocol"].text();
+        let name = spec.name.as_str();
+        let protocol = spec.protocol.as_str();
         let (family, kinds): (_, &[Kind]) = match protocol {
             "HTTP" => (Some(ProtocolFamily::Http), &[Kind::HttpRoute, Kind::GrpcRoute]),
             "HTTPS" => (Some(ProtocolFamily::Tls), &[Kind::HttpRoute, Kind::GrpcRoute]),
@@ -142,21 +149,22 @@ impl Listener {
             unresolved: None,
             is_insecure: false,
             is_broken: false,
-            port: spec["port"].number().unwrap_or_default(),
-            hostname: spec["hostname"].text().to_owned(),
+            port: spec.port,
+            hostname: spec.hostname.clone(),
             family,
-            namespaces: AllowedNamespaces::from_spec(&spec["allowedRoutes"]["namespaces"], "Same"),
+            namespaces: AllowedNamespaces::from_spec(&spec.allowed_routes.namespaces, "Same"),
             tls: None,
             policies: policies.iter().map(|plan| plan.policy.clone()).collect(),
         };
-        listener.restrict_route_kinds(spec["allowedRoutes"]["kinds"].list());
-        if protocol == "HTTPS" || (protocol == "TLS" && spec["tls"]["mode"] != "Passthrough") {
-            let validation = listener.read_client_validation(scope, &gateway["tls"]["frontend"]);
-            let tls = match authority::listener_hosts(spec) {
-                Some(hosts) if spec["tls"]["certificateRefs"].list().is_empty() => {
+        listener.restrict_route_kinds(&spec.allowed_routes.kinds);
+        if protocol == "HTTPS" || (protocol == "TLS" && spec.tls.mode != "Passthrough") {
+            let validation = listener.read_client_validation(scope, &gateway.tls.frontend);
+            let references = &spec.tls.certificate_refs;
+            let tls = match ingress_ca_hosts {
+                Some(hosts) if references.is_empty() => {
                     tls_from_ingress_ca(scope.reader, &hosts, validation)
                 }
-                _ => listener.build_server_tls(scope.reader, &spec["tls"], validation),
+                _ => listener.build_server_tls(scope.reader, references, validation),
             };
             match tls {
                 Ok(tls) => listener.tls = Some(tls),
@@ -171,12 +179,12 @@ impl Listener {
         listener
     }
 
-    fn restrict_route_kinds(&mut self, allowed: &[Value]) {
+    fn restrict_route_kinds(&mut self, allowed: &[Reference]) {
         let kind_of = |entry| Some(self.owner.resolve_reference(entry, &self.kinds)?.kind);
         if let Some(unfit) = allowed.iter().find(|entry| kind_of(entry).is_none()) {
             let message = format!(
                 "the route kind {} in allowedRoutes does not match the listener's protocol",
-                unfit["kind"]
+                json!(unfit.kind)
             );
             self.unresolved = Some(Problem::new("InvalidRouteKinds", message));
         }
@@ -189,19 +197,17 @@ impl Listener {
     fn read_client_validation(
         &mut self,
         scope: TranslationContext<'_>,
-        frontend: &Value,
+        frontend: &FrontendTls,
     ) -> Option<ClientValidation> {
-        let port_entry = frontend["perPort"].list().iter().find(|entry| entry["port"] == self.port);
-        let tls = port_entry.map_or(&frontend["default"], |entry| &entry["tls"]);
-        let validation = tls.get("validation")?;
+        let validation = frontend.validation_at(self.port)?;
         let (ca_pem, problem) = load_ca_bundle(
             scope.reader,
             scope.key,
-            &validation["caCertificateRefs"],
+            &validation.ca_certificate_refs,
             "InvalidCACertificateKind",
         );
         self.unresolved = problem.or(self.unresolved.take());
-        self.is_insecure = validation["mode"] == "AllowInsecureFallback";
+        self.is_insecure = validation.mode == "AllowInsecureFallback";
         if ca_pem.is_empty() {
             let message = "there is no valid CA certificate to verify client certificates; the condition \
                  ResolvedRefs shows why";
@@ -215,11 +221,11 @@ impl Listener {
     fn build_server_tls(
         &mut self,
         reader: &Reader<'_>,
-        tls: &Value,
+        references: &[Reference],
         validation: Option<ClientValidation>,
     ) -> ConfigResult<Arc<ServerTls>> {
         let mut certificates = Vec::new();
-        for reference in tls["certificateRefs"].list() {
+        for reference in references {
             match referenced_certificate(
                 reader,
                 &self.owner,
@@ -299,12 +305,12 @@ fn tls_from_ingress_ca(
 }
 
 impl AllowedNamespaces {
-    pub(super) fn from_spec(spec: &Value, default: &str) -> Self {
-        match spec["from"].as_str().unwrap_or(default) {
+    pub(super) fn from_spec(spec: &NamespaceChoice, default: &str) -> Self {
+        match spec.from.as_deref().unwrap_or(default) {
             "Same" => Self::Same,
             "All" => Self::All,
-            "Selector" if spec["selector"].is_object() => {
-                LabelSelector::from_value(&spec["selector"]).map_or(Self::None, Self::Selected)
+            "Selector" if spec.selector.is_object() => {
+                LabelSelector::from_value(&spec.selector).map_or(Self::None, Self::Selected)
             }
             _ => Self::None,
         }
@@ -322,8 +328,9 @@ impl AllowedNamespaces {
             Self::Same => parent.namespace == child.namespace,
             Self::All => true,
             Self::Selected(selector) => {
-                let namespace = reader.get(&ObjectKey::new(Kind::Namespace, "", &child.namespace));
-                namespace.is_some_and(|namespace| selector.matches_object(&namespace))
+                let namespace =
+                    reader.metadata(&ObjectKey::new(Kind::Namespace, "", &child.namespace));
+                namespace.is_some_and(|namespace| selector.matches_labels(Some(&namespace.labels)))
             }
         }
     }

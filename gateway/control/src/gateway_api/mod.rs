@@ -49,13 +49,16 @@ impl GatewayApi {
         policies: &Policies,
     ) {
         self.gateways.update(pass, &[Kind::Gateway], &|reader, _, object| {
-            gateway::plan_gateway(TranslationContext::new(reader, services, policies), object)
+            gateway::plan_gateway(
+                TranslationContext::new(reader, services, policies),
+                &object.decode(),
+            )
         });
         self.routes.update(pass, Kind::ROUTES, &|reader, _, object| {
             Some(route::plan_attachments(
                 TranslationContext::new(reader, services, policies),
                 &self.gateways,
-                object,
+                &object.decode(),
             ))
         });
     }

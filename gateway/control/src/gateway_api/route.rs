@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
 use skiff_api::reasons;
 use skiff_gateway_dataplane::table::{Route, StreamRoute};
 
 use super::backends::BackendClient;
 use super::gateway::{Gateway, parent_gateway_of};
 use super::rules;
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::PerObjectConfigCache;
 use crate::problem::Problem;
+use crate::resources::Reference;
+use crate::resources::gateway::ListenerSetSpec;
+use crate::resources::route::RouteObject;
 use crate::translation::TranslationContext;
 
 /// The result of attaching a route to one entry of its `parentRefs`.
@@ -65,10 +66,9 @@ impl RouteRules {
 pub(super) fn plan_attachments(
     scope: TranslationContext<'_>,
     gateways: &PerObjectConfigCache<Gateway>,
-    route: &Value,
+    route: &RouteObject,
 ) -> Vec<ParentAttachment> {
-    let spec = &route["spec"];
-    let references = route["spec"]["parentRefs"].list();
+    let references = &route.spec.parent_refs;
     let mut parents: Vec<ParentAttachment> = Vec::with_capacity(references.len());
     for (index, reference) in references.iter().enumerate() {
         let Some(owner) =
@@ -78,7 +78,8 @@ pub(super) fn plan_attachments(
         };
         let key = match owner.kind {
             Kind::ListenerSet => {
-                scope.reader.get(&owner).and_then(|set| parent_gateway_of(&owner, &set))
+                let set = scope.reader.get::<ListenerSetSpec>(&owner);
+                set.and_then(|set| parent_gateway_of(&owner, &set.spec))
             }
             _ => Some(owner.clone()),
         };
@@ -91,7 +92,7 @@ pub(super) fn plan_attachments(
         // only for the first of them, and reuse the result.
         let rules = match earlier_parents().next() {
             Some(parent) => parent.rules.clone(),
-            None => Arc::new(rules::plan_rules(scope, BackendClient::Gateway(gateway), spec)),
+            None => Arc::new(rules::plan_rules(scope, BackendClient::Gateway(gateway), route)),
         };
         let select = |accepts_kinds: &dyn Fn(&[Kind]) -> bool| {
             select_listeners(
@@ -99,7 +100,7 @@ pub(super) fn plan_attachments(
                 gateway,
                 &owner,
                 reference,
-                spec["hostnames"].texts(),
+                route.spec.hostnames.clone(),
                 accepts_kinds,
             )
         };
@@ -129,15 +130,15 @@ fn select_listeners(
     scope: TranslationContext<'_>,
     gateway: &Gateway,
     owner: &ObjectKey,
-    reference: &Value,
+    reference: &Reference,
     mut hosts: Vec<String>,
     accepts_kinds: &dyn Fn(&[Kind]) -> bool,
 ) -> Result<Vec<(usize, Vec<String>)>, Problem> {
     let mut listeners =
         Vec::from_iter(gateway.listeners.iter().enumerate().filter(|(_, listener)| {
             listener.owner == *owner
-                && reference.get("sectionName").is_none_or(|name| *name == listener.name)
-                && reference.get("port").is_none_or(|port| *port == listener.port)
+                && reference.section_name.as_ref().is_none_or(|name| *name == listener.name)
+                && reference.port.is_none_or(|port| port == listener.port)
         }));
     if listeners.is_empty() {
         let message = format!(

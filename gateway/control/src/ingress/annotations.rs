@@ -10,7 +10,6 @@ use std::rc::Rc;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use serde_json::Value;
 use skiff_api::reasons;
 use skiff_gateway_dataplane::table::snippet::{Compiler, Text};
 use skiff_gateway_dataplane::table::{
@@ -19,8 +18,8 @@ use skiff_gateway_dataplane::table::{
 
 use super::defaults::AnnotationDefaults;
 use crate::foreign::{self, EnforcedAccessRules};
-use crate::json::Json as _;
 use crate::problem::{Effect, Problem};
+use crate::resources::ingress::Ingress;
 use crate::settings::{IngressDefaults, can_reject_requests, means_no, parse_flag};
 use crate::translation::TranslationContext;
 
@@ -96,14 +95,13 @@ impl<'a> Annotations<'a> {
     /// defaults and those of ingress-nginx.
     pub(super) fn from_ingress(
         scope: TranslationContext<'a>,
-        ingress: &'a Value,
+        ingress: &'a Ingress,
         dialect: IngressDefaults,
     ) -> Self {
-        let all_annotations = ingress["metadata"]["annotations"].entries();
+        let all_annotations = ingress.metadata.annotations.iter();
         let for_controllers =
             all_annotations.filter(|(name, _)| foreign::is_controller_annotation(name));
-        let unread =
-            for_controllers.map(|(name, value)| (name.as_str(), value.text().trim())).collect();
+        let unread = for_controllers.map(|(name, value)| (name.as_str(), value.trim())).collect();
         let has = |name| lookup_annotation(&unread, name).is_some();
         let has_flag =
             |name, value| lookup_annotation(&unread, name).and_then(parse_flag) == Some(value);

@@ -14,18 +14,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde_json::Value;
 use skiff_gateway_dataplane::table::{Certificate, ConfigResult, ServerTls, Within as _, invalid};
 
 use super::sites::{
     Conflicts, IngressesByHost, Site, covering_wildcard, is_wildcard_or_empty, record_conflict,
 };
 use super::translate::IngressPlan;
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache, Reader};
 use crate::problem::Problem;
 use crate::references::certificate_in_secret;
+use crate::resources::ingress::TlsSpec;
 use crate::settings::{IngressDefaults, Settings};
 use crate::translation::{HostOwners, TranslationContext};
 
@@ -64,7 +63,7 @@ type CertificatesByHost<'a> = BTreeMap<&'a str, &'a Arc<LoadedCertificate>>;
 /// must already contain its hosts.
 pub(super) fn read_tls_entries(
     scope: TranslationContext<'_>,
-    tls: &[Value],
+    tls: &[TlsSpec],
     plan: &mut IngressPlan,
     now: i64,
 ) {
@@ -325,11 +324,11 @@ fn find_hosts_inheriting_unusable_certificate<'a>(
 impl TlsEntry {
     fn from_spec(
         scope: TranslationContext<'_>,
-        tls: &Value,
+        tls: &TlsSpec,
         now: i64,
         warnings: &mut Vec<Problem>,
     ) -> Self {
-        let name = tls["secretName"].as_str().filter(|name| !name.is_empty());
+        let name = (!tls.secret_name.is_empty()).then_some(tls.secret_name.as_str());
         let secret = name.map(|name| ObjectKey::new(Kind::Secret, &scope.key.namespace, name));
         let loaded = secret.map(|secret| LoadedCertificate::from_secret(scope.reader, secret));
         let problem = match &loaded {
@@ -342,7 +341,7 @@ impl TlsEntry {
             _ => None,
         };
         warnings.extend(problem.map(|message| Problem::new("InvalidCertificate", message)));
-        Self { hosts: tls["hosts"].texts(), loaded: loaded.and_then(Result::ok) }
+        Self { hosts: tls.hosts.clone(), loaded: loaded.and_then(Result::ok) }
     }
 }
 

@@ -105,6 +105,7 @@ mod tests {
     use super::*;
     use crate::kind::Kind;
     use crate::memo::Reader;
+    use crate::resources::ingress::Ingress;
     use crate::settings::IngressDefaults::{Nginx, Skiff};
     use crate::tests::key;
     use crate::translation::TranslationContext;
@@ -137,6 +138,7 @@ mod tests {
             let annotations = annotations
                 .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), value));
             let ingress = json!({"metadata": {"annotations": Value::from_iter(annotations)}});
+            let ingress = Ingress::from_json(ingress);
             let mut route = Route::default();
             read_delivery_annotations(
                 &mut Annotations::from_ingress(scope, &ingress, dialect),

@@ -8,7 +8,6 @@
 use std::sync::Arc;
 
 use http::{HeaderValue, StatusCode};
-use serde_json::json;
 use skiff_gateway_dataplane::table::policy::{Compression, Edits, Mirror};
 use skiff_gateway_dataplane::table::snippet::{Compiler, Context, Directive, Snippet, Text};
 use skiff_gateway_dataplane::table::{ConfigError, ConfigResult, Upstream, Within as _, invalid};
@@ -18,6 +17,8 @@ use crate::isolation::Purpose;
 use crate::kind::{Kind, ObjectKey};
 use crate::problem::Effect;
 use crate::references::resolve_permitted_reference;
+use crate::resources::Reference;
+use crate::resources::service::{PortRef, Service};
 use crate::settings::{IngressDefaults, comma_separated_items};
 use crate::translation::TranslationContext;
 
@@ -191,7 +192,11 @@ impl EditsBuilder<'_, '_> {
         let Some(text) = self.annotations.text("custom-headers") else { return };
         let TranslationContext { key, reader, .. } = self.scope;
         let (namespace, name) = text.split_once('/').unwrap_or((&key.namespace, text));
-        let reference = json!({"namespace": namespace, "name": name});
+        let reference = Reference {
+            namespace: Some(namespace.to_owned()),
+            name: name.to_owned(),
+            ..Reference::default()
+        };
         let allowed = self.scope.settings.text("global-allowed-response-headers");
         let line = |name: &str, value: &str| {
             if allowed.is_some_and(|allowed_names| {
@@ -248,8 +253,9 @@ impl EditsBuilder<'_, '_> {
         let edits = &mut self.planned.route_edits;
         edits.default_backend = self.annotations.with("default-backend", |name| {
             let key = ObjectKey::new(Kind::Service, &key.namespace, name);
-            let service = reader.get(&key).unwrap_or_default();
-            Ok(services.resolve(reader, &key, &service["spec"]["ports"][0]["port"], "TCP")?.0)
+            let service: Service = reader.get(&key).unwrap_or_default();
+            let first_port = PortRef::from(service.spec.ports.first().map(|port| port.port));
+            Ok(services.resolve(reader, &key, &first_port, "TCP")?.0)
         });
         let status = |code: &str| {
             let status = code.parse::<StatusCode>().ok().filter(|status| status.as_u16() >= 300);

@@ -152,8 +152,8 @@ fn read_ca_certificate(annotations: &Annotations<'_>) -> ConfigResult<Option<Vec
         let pem = secret.map(|secret| scope.reader.decoded_entry(&secret, "ca.crt")).transpose();
         return pem.within("setting global-auth-ca-secret");
     }
-    let ingress = scope.reader.get(scope.key).unwrap_or_default();
-    let name = skiff_api::meta::annotation(&ingress, CA_ANNOTATION).map(str::trim);
+    let ingress = scope.reader.metadata(scope.key).unwrap_or_default();
+    let name = ingress.annotation(CA_ANNOTATION).map(str::trim);
     let read =
         |name: &str| scope.reader.decoded_entry(&secret_in_same_namespace(scope, name)?, "ca.crt");
     let pem = name.filter(|name| !name.is_empty()).map(read).transpose();

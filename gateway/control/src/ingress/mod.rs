@@ -35,7 +35,6 @@ use skiff_gateway_dataplane::table::{Listener, Port, Protocol, Serves};
 use self::certificates::IngressTls;
 use self::sites::Conflicts;
 use self::translate::IngressPlan;
-pub(crate) use self::translate::ingress_class_name;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache};
 use crate::policies::Policies;
@@ -73,7 +72,7 @@ impl Ingresses {
         self.plans.update(pass, &[Kind::Ingress], &|reader, _, ingress| {
             translate::plan_ingress(
                 TranslationContext::new(reader, services, policies),
-                ingress,
+                &ingress.decode(),
                 now,
             )
         });

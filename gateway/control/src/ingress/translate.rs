@@ -4,11 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use http::StatusCode;
-use serde_json::Value;
-use skiff_api::gateway::{
-    CLASS_ANNOTATION, DEFAULT_CLASS_ANNOTATION, IngressClass, serves_ingress,
-};
-use skiff_api::meta;
+use skiff_api::gateway::{DEFAULT_CLASS_ANNOTATION, IngressClass, serves_ingress};
 use skiff_gateway_dataplane::table::{
     Backend, ConfigError, ConfigResult, Filter, Match, PathMatch, PathRewrite, Pattern, Policy,
     Redirect, Route, Upstream, Within as _, invalid,
@@ -20,9 +16,9 @@ use super::certificates::{self, LoadedCertificate};
 use super::options::IngressOptions;
 use super::paths::{self, IngressPath, IngressPathKind, match_by_path};
 use crate::foreign;
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::problem::Problem;
+use crate::resources::ingress::{Ingress, IngressBackend, IngressClassSpec, PathSpec};
 use crate::settings::{IngressDefaults, comma_separated_items, parse_flag};
 use crate::translation::TranslationContext;
 
@@ -99,16 +95,16 @@ impl IngressPlan {
 }
 
 /// The paths of all rules of an Ingress, grouped by host.
-type PathsByHost<'a> = BTreeMap<&'a str, Vec<&'a Value>>;
+type PathsByHost<'a> = BTreeMap<&'a str, Vec<&'a PathSpec>>;
 
 /// Translates an Ingress. Returns `None` if the Ingress belongs to another controller.
 pub(super) fn plan_ingress(
     scope: TranslationContext<'_>,
-    ingress: &Value,
+    ingress: &Ingress,
     now: i64,
 ) -> Option<IngressPlan> {
-    let spec = &ingress["spec"];
-    let class = ingress_class_name(ingress);
+    let spec = &ingress.spec;
+    let class = ingress.class_name();
     if !is_class_served(scope, class) {
         return None;
     }
@@ -116,8 +112,17 @@ pub(super) fn plan_ingress(
     let mut annotations = Annotations::from_ingress(scope, ingress, dialect);
     let max_paths = MAX_COPIED_BYTES / annotations.copied_bytes_per_route().max(1);
     let access_annotations = annotations.access_annotations();
-    let canary = Canary::from_annotations(&mut annotations).map(Box::new);
+    // An Ingress that cannot be decoded rejects all requests. So it cannot be a canary, whose
+    // backend would get the requests of another Ingress.
+    let wrong_type = ingress.check_types().err();
+    let canary =
+        Canary::from_annotations(&mut annotations).filter(|_| wrong_type.is_none()).map(Box::new);
     let mut options = IngressOptions::from_annotations(&mut annotations, canary.is_some());
+    if let Some(error) = wrong_type {
+        let problem = super::access::reject_all_requests(&mut options.route, error);
+        annotations.warnings.push(problem.with_reason("UnsupportedValue"));
+        options.passes_tls = false;
+    }
     if canary.is_none() {
         super::delivery::read_delivery_annotations(&mut annotations, &mut options.route);
     }
@@ -146,11 +151,11 @@ pub(super) fn plan_ingress(
     };
 
     let mut rules = PathsByHost::new();
-    for rule in spec["rules"].list() {
-        rules.entry(rule["host"].text()).or_default().extend(rule["http"]["paths"].list());
+    for rule in &spec.rules {
+        rules.entry(rule.host.as_str()).or_default().extend(&rule.http.paths);
     }
     builder.plan.hosts = builder.list_hosts(&rules, aliases);
-    certificates::read_tls_entries(scope, spec["tls"].list(), &mut builder.plan, now);
+    certificates::read_tls_entries(scope, &spec.tls, &mut builder.plan, now);
     let mut hosts = std::mem::take(&mut builder.plan.hosts);
     for host in &mut hosts {
         let paths = rules.get(host.name.as_str()).cloned().unwrap_or_default();
@@ -162,18 +167,12 @@ pub(super) fn plan_ingress(
     Some(IngressPlan { hosts, ..builder.plan })
 }
 
-/// Returns the name of an Ingress's class. The older annotation `kubernetes.io/ingress.class` takes
-/// precedence over `spec.ingressClassName`.
-pub(crate) fn ingress_class_name(ingress: &Value) -> Option<&str> {
-    meta::annotation(ingress, CLASS_ANNOTATION).or(ingress["spec"]["ingressClassName"].as_str())
-}
-
 fn is_class_served(scope: TranslationContext<'_>, class: Option<&str>) -> bool {
-    let objects = scope.reader.list(Kind::IngressClass, "");
+    let objects = scope.reader.list::<IngressClassSpec>(Kind::IngressClass, "");
     let classes = Vec::from_iter(objects.iter().map(|class| IngressClass {
-        name: meta::name(class),
-        controller: class["spec"]["controller"].text(),
-        is_default: meta::annotation(class, DEFAULT_CLASS_ANNOTATION) == Some("true"),
+        name: &class.metadata.name,
+        controller: &class.spec.controller,
+        is_default: class.metadata.annotation(DEFAULT_CLASS_ANNOTATION) == Some("true"),
     }));
     serves_ingress(class, &classes)
 }
@@ -213,7 +212,7 @@ fn redirect_filter(
 
 struct IngressPlanBuilder<'a> {
     scope: TranslationContext<'a>,
-    ingress: &'a Value,
+    ingress: &'a Ingress,
     options: IngressOptions,
     plan: IngressPlan,
     max_paths: usize,
@@ -248,7 +247,7 @@ impl IngressPlanBuilder<'_> {
         let serves_unknown_hosts =
             rules.is_empty() || (self.plan.dialect == IngressDefaults::Skiff && !needs_exact_host);
         if serves_unknown_hosts
-            && self.ingress["spec"]["defaultBackend"].is_object()
+            && self.ingress.spec.default_backend.is_some()
             && !rules.contains_key("")
         {
             hosts.push(HostPlan::default());
@@ -256,7 +255,7 @@ impl IngressPlanBuilder<'_> {
         hosts
     }
 
-    fn add_host_routes(&mut self, host: &mut HostPlan, paths: &[&Value]) {
+    fn add_host_routes(&mut self, host: &mut HostPlan, paths: &[&PathSpec]) {
         if !host.has_rule && !host.name.is_empty() {
             let filter =
                 redirect_filter(StatusCode::PERMANENT_REDIRECT, Some(toggle_www(&host.name)), None);
@@ -284,7 +283,7 @@ impl IngressPlanBuilder<'_> {
             );
         }
         for path in paths {
-            let text = path["path"].as_str().filter(|text| !text.is_empty()).unwrap_or("/");
+            let text = if path.path.is_empty() { "/" } else { path.path.as_str() };
             if let Err(error) = self.add_path(host, text, path) {
                 self.add_rejecting_path(host, text, error);
             }
@@ -294,7 +293,7 @@ impl IngressPlanBuilder<'_> {
         }
     }
 
-    fn add_path(&mut self, host: &mut HostPlan, text: &str, path: &Value) -> ConfigResult<()> {
+    fn add_path(&mut self, host: &mut HostPlan, text: &str, path: &PathSpec) -> ConfigResult<()> {
         let is_nginx = self.plan.dialect == IngressDefaults::Nginx;
         // If `rewrite-target` equals the path, ingress-nginx does not rewrite the request at all.
         let is_unchanged = self.raw_annotation("rewrite-target") == Some(text);
@@ -305,7 +304,7 @@ impl IngressPlanBuilder<'_> {
             && self.raw_annotation("use-regex").and_then(parse_flag) != Some(true);
         let uses_regex = self.options.uses_regex && !skips_regex;
         host.uses_regex |= uses_regex;
-        let role = match path["pathType"].text() {
+        let role = match path.path_type.as_str() {
             "Exact" => IngressPathKind::Exact,
             _ if uses_regex => IngressPathKind::Regex,
             "Prefix" => IngressPathKind::Prefix,
@@ -320,7 +319,7 @@ impl IngressPlanBuilder<'_> {
                 ));
             }
         }
-        let mut route = self.build_route(&host.name, text, Some(&path["backend"]))?;
+        let mut route = self.build_route(&host.name, text, Some(&path.backend))?;
         route.matches =
             paths::build_path_matches(text, role, self.plan.dialect, route.is_guarded())?;
         if is_unchanged {
@@ -359,8 +358,7 @@ impl IngressPlanBuilder<'_> {
     /// Ingresses, such a request usually continues to a wildcard host or to the rules without a
     /// host.
     fn add_catch_all_route(&mut self, host: &mut HostPlan) -> ConfigResult<()> {
-        let backend =
-            self.ingress["spec"].get("defaultBackend").filter(|backend| backend.is_object());
+        let backend = self.ingress.spec.default_backend.as_ref();
         let redirects = |filter: &Filter| matches!(filter, Filter::RedirectTo(..));
         let responds_itself = self.plan.dialect == IngressDefaults::Nginx
             || !self.plan.host_policies.is_empty()
@@ -406,7 +404,7 @@ impl IngressPlanBuilder<'_> {
         &mut self,
         host: &str,
         path: &str,
-        backend: Option<&Value>,
+        backend: Option<&IngressBackend>,
     ) -> ConfigResult<Route> {
         if self.path_count >= self.max_paths {
             return Err(invalid!(
@@ -445,25 +443,26 @@ impl IngressPlanBuilder<'_> {
     /// Some other ingress controllers read access restrictions from the annotations of a Service.
     /// This returns an error if the backend's Service has such an annotation, and Skiff enforces no
     /// equivalent restriction.
-    fn find_unenforced_annotation_on_service(&self, backend: &Value) -> Option<ConfigError> {
-        let name = backend["service"]["name"].as_str()?;
+    fn find_unenforced_annotation_on_service(
+        &self,
+        backend: &IngressBackend,
+    ) -> Option<ConfigError> {
+        let name = &backend.service.as_ref()?.name;
         let key = ObjectKey::new(Kind::Service, &self.scope.key.namespace, name);
         foreign::check_object_annotations(
-            &self.scope.reader.get(&key)?,
+            &self.scope.reader.metadata(&key)?,
             self.options.enforced_rules,
         )
         .within(key)
         .err()
     }
 
-    fn resolve_backend(&mut self, backend: &Value) -> Backend {
+    fn resolve_backend(&mut self, backend: &IngressBackend) -> Backend {
         let TranslationContext { key, reader, services, .. } = self.scope;
-        let port = &backend["service"]["port"];
-        let resolved = match backend["service"]["name"].as_str() {
-            Some(name) => {
-                let service = ObjectKey::new(Kind::Service, &key.namespace, name);
-                let port = port.get("name").unwrap_or(&port["number"]);
-                services.resolve_ingress_backend(reader, &service, port)
+        let resolved = match &backend.service {
+            Some(target) => {
+                let service = ObjectKey::new(Kind::Service, &key.namespace, &target.name);
+                services.resolve_ingress_backend(reader, &service, &target.port())
             }
             None => {
                 Err("the backend is not a Service, and Skiff supports only Services as backends"
@@ -531,7 +530,9 @@ impl IngressPlanBuilder<'_> {
     }
 
     fn raw_annotation(&self, name: &str) -> Option<&str> {
-        meta::annotation(self.ingress, &format!("nginx.ingress.kubernetes.io/{name}"))
+        self.ingress
+            .metadata
+            .annotation(&format!("nginx.ingress.kubernetes.io/{name}"))
             .map(str::trim)
     }
 }

@@ -1,13 +1,13 @@
 //! Describes which clients a Service admits. This module does no I/O.
 
 use ipnet::IpNet;
-use serde_json::Value;
+use skiff_api::source_ranges;
 pub(crate) use skiff_api::source_ranges::{
     ANNOTATION as SOURCE_RANGES_ANNOTATION, GATEWAY_ANNOTATION as GATEWAY_RANGES_ANNOTATION,
 };
-use skiff_api::{meta, source_ranges};
 
-use crate::json::Json as _;
+use crate::resources::gateway::Frontend;
+use crate::resources::service::Service;
 
 /// The clients that may connect to a Gateway or to the Ingresses.
 #[derive(Clone, Debug, PartialEq)]
@@ -18,26 +18,25 @@ pub(crate) enum Audience {
 }
 
 /// Returns the source ranges that a Gateway or the IngressClass requests for its Service.
-pub(crate) fn requested_source_ranges(frontend: &Value) -> Option<&str> {
+pub(crate) fn requested_source_ranges(frontend: &Frontend) -> Option<&str> {
     annotation_for_service(frontend, SOURCE_RANGES_ANNOTATION)
 }
 
 /// Returns the ranges of client addresses that a Service accepts from outside the cluster, or
 /// `None` if it accepts all clients. An invalid range matches no client.
-pub(crate) fn allowed_source_ranges(service: &Value) -> Option<Vec<IpNet>> {
-    let listed = service["spec"]["loadBalancerSourceRanges"].list().iter().map(Value::text);
-    source_ranges::from_fields(listed, |name| meta::annotation(service, name)).map(parse_ranges)
+pub(crate) fn allowed_source_ranges(service: &Service) -> Option<Vec<IpNet>> {
+    let listed = service.spec.load_balancer_source_ranges.iter().map(String::as_str);
+    source_ranges::from_fields(listed, |name| service.metadata.annotation(name)).map(parse_ranges)
 }
 
 /// Does the same as [`allowed_source_ranges`] for the annotations of a Gateway or the IngressClass.
-pub(crate) fn source_ranges_of_frontend(frontend: &Value) -> Option<Vec<IpNet>> {
+pub(crate) fn source_ranges_of_frontend(frontend: &Frontend) -> Option<Vec<IpNet>> {
     source_ranges::from_fields([], |name| annotation_for_service(frontend, name)).map(parse_ranges)
 }
 
-fn annotation_for_service<'a>(frontend: &'a Value, name: &str) -> Option<&'a str> {
-    let for_service = frontend.pointer("/spec/infrastructure/annotations");
-    let for_service = for_service.and_then(|all| all.get(name)?.as_str());
-    for_service.or_else(|| meta::annotation(frontend, name))
+fn annotation_for_service<'a>(frontend: &'a Frontend, name: &str) -> Option<&'a str> {
+    let for_service = frontend.spec.infrastructure.annotations.get(name);
+    for_service.map(String::as_str).or_else(|| frontend.metadata.annotation(name))
 }
 
 fn parse_ranges(ranges: Vec<&str>) -> Vec<IpNet> {

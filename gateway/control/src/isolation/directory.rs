@@ -10,16 +10,16 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use serde_json::Value;
 use skiff_api::gateway::{HOST_PORTS, MANAGED_BY, NAME, POD_ADDRESSES, SLICE_MANAGED_BY};
-use skiff_api::meta;
 use skiff_gateway_dataplane::table::{ConfigResult, invalid};
 
 use super::audience::allowed_source_ranges;
 use super::{BackendPermissions, Purpose};
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::WatchedObjects;
+use crate::resources::Metadata;
+use crate::resources::node::{Node, NodeStatus, PodStatus};
+use crate::resources::service::{EndpointSlice, Service, ServiceStatus, SlicePort};
 
 #[derive(Default)]
 pub(super) struct AddressDirectory {
@@ -47,6 +47,7 @@ pub(super) struct ServiceAddresses {
     exposure: GatewayExposure,
 }
 
+#[derive(Default)]
 pub(super) struct NodeAddresses {
     addresses: Vec<IpAddr>,
     pod_ranges: Vec<IpNet>,
@@ -57,14 +58,10 @@ pub(super) struct NodeAddresses {
     unselected_pods: BTreeMap<String, HashSet<IpAddr>>,
 }
 
-pub(crate) fn has_selector(service: &Value) -> bool {
-    service["spec"]["selector"].as_object().is_some_and(|labels| !labels.is_empty())
-}
-
 /// Returns whether the EndpointSlice controller manages this slice. If the Service has a selector,
 /// such a slice lists only pods of the Service's namespace.
-pub(crate) fn is_controller_managed_slice(slice: &Value) -> bool {
-    meta::label(slice, SLICE_MANAGED_BY) == Some("endpointslice-controller.k8s.io")
+pub(crate) fn is_controller_managed_slice(slice: &EndpointSlice) -> bool {
+    slice.metadata.label(SLICE_MANAGED_BY) == Some("endpointslice-controller.k8s.io")
 }
 
 /// Says whether the gateway has created a Service to expose its routes outside the cluster, and to
@@ -79,10 +76,10 @@ pub(super) enum GatewayExposure {
 }
 
 impl GatewayExposure {
-    pub(super) fn of(service: &Value) -> Self {
-        let is_exposed_gateway = meta::label(service, MANAGED_BY) == Some(NAME)
-            && !has_selector(service)
-            && service["spec"]["type"] != "ClusterIP";
+    pub(super) fn of(service: &Service) -> Self {
+        let is_exposed_gateway = service.metadata.label(MANAGED_BY) == Some(NAME)
+            && !service.spec.has_selector()
+            && service.spec.type_ != "ClusterIP";
         match allowed_source_ranges(service) {
             _ if !is_exposed_gateway => Self::None,
             Some(_) => Self::SourceRanges,
@@ -287,39 +284,42 @@ impl DirectoryEntry {
     /// not exist.
     pub(super) fn from_cached_object(objects: &WatchedObjects, key: &ObjectKey) -> Option<Self> {
         let stored = objects.get(key)?;
-        let object = stored.value();
-        let status = stored.status();
         Some(match key.kind {
             Kind::Service => Self::Service(ServiceAddresses::new(
-                &object,
-                &status,
+                &stored.decode(),
+                &stored.decode_status(),
                 &objects.endpoint_slices_of(key),
             )),
-            _ => Self::Node(NodeAddresses::new(&object, &status)),
+            Kind::Node => {
+                Self::Node(NodeAddresses::of_node(&stored.decode(), &stored.decode_status()))
+            }
+            _ => Self::Node(NodeAddresses::of_gateway_pod(
+                &stored.metadata(),
+                &stored.decode_status(),
+            )),
         })
     }
 }
 
 impl ServiceAddresses {
-    fn new(object: &Value, status: &Value, slices: &[Value]) -> Self {
-        let spec = &object["spec"];
-        let spec_ips = spec["clusterIPs"].list().iter().chain(spec["externalIPs"].list());
-        let balancer_ips = field_of_each_item(&status["loadBalancer"]["ingress"], "ip");
+    fn new(object: &Service, status: &ServiceStatus, slices: &[EndpointSlice]) -> Self {
+        let spec = &object.spec;
+        let spec_ips = spec.cluster_ips.iter().chain(&spec.external_ips);
+        let balancer_ips = status.load_balancer.ingress.iter().map(|entry| &entry.ip);
+        let ports = spec.ports.iter().map(|port| port.port).collect();
         let mut service = Self {
-            virtual_ips: all_socket_addresses(spec_ips.chain(balancer_ips), &spec["ports"]),
-            node_ports: field_of_each_item(&spec["ports"], "nodePort")
-                .filter_map(Value::number)
-                .collect(),
+            virtual_ips: all_socket_addresses(spec_ips.chain(balancer_ips), ports),
+            node_ports: spec.ports.iter().filter_map(|port| port.node_port).collect(),
             exposure: GatewayExposure::of(object),
             ..Self::default()
         };
         for slice in slices {
-            let addresses =
-                field_of_each_item(&slice["endpoints"], "addresses").flat_map(Value::list);
-            let endpoints = all_socket_addresses(addresses, &slice["ports"]);
+            let addresses = slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
+            let ports = slice.ports.iter().filter_map(SlicePort::number).collect();
+            let endpoints = all_socket_addresses(addresses, ports);
             let is_internal_gateway = service.exposure != GatewayExposure::Public
-                && meta::label(slice, SLICE_MANAGED_BY) == Some(NAME);
-            if is_internal_gateway || (has_selector(object) && is_controller_managed_slice(slice)) {
+                && slice.metadata.label(SLICE_MANAGED_BY) == Some(NAME);
+            if is_internal_gateway || (spec.has_selector() && is_controller_managed_slice(slice)) {
                 service.pods.extend(endpoints);
             } else {
                 service.manual_endpoints.extend(endpoints);
@@ -330,41 +330,39 @@ impl ServiceAddresses {
 }
 
 impl NodeAddresses {
-    fn new(object: &Value, status: &Value) -> Self {
-        let addresses = field_of_each_item(&status["addresses"], "address")
-            .chain(field_of_each_item(&status["hostIPs"], "ip"));
-        let ranges = object["spec"]["podCIDRs"].list().iter().chain([&object["spec"]["podCIDR"]]);
-        let annotations = &object["metadata"]["annotations"];
+    fn of_node(node: &Node, status: &NodeStatus) -> Self {
+        let addresses = status.addresses.iter().filter_map(|entry| parse_ip(&entry.address));
+        let mut pod_ranges = node.spec.pod_ranges();
+        pod_ranges.extend(node.spec.pod_cidr.parse::<IpNet>());
+        Self { addresses: addresses.collect(), pod_ranges, ..Self::default() }
+    }
+
+    fn of_gateway_pod(pod: &Metadata, status: &PodStatus) -> Self {
+        let annotation = |name: &str| pod.annotation(name).unwrap_or_default();
         let host_ports: BTreeMap<String, String> =
-            serde_json::from_str(annotations[HOST_PORTS].text()).unwrap_or_default();
+            serde_json::from_str(annotation(HOST_PORTS)).unwrap_or_default();
         let host_ports = host_ports.iter().filter_map(|(port, pod)| {
             Some((port.split_once('/')?.1.parse::<u16>().ok()?, pod.split_once('/')?.0.to_owned()))
         });
         Self {
-            addresses: addresses.filter_map(parse_ip).collect(),
-            pod_ranges: ranges.filter_map(|range| range.text().parse().ok()).collect(),
+            addresses: status.host_ips.iter().filter_map(|entry| parse_ip(&entry.ip)).collect(),
+            pod_ranges: Vec::new(),
             host_ports: host_ports.collect(),
-            unselected_pods: serde_json::from_str(annotations[POD_ADDRESSES].text())
-                .unwrap_or_default(),
+            unselected_pods: serde_json::from_str(annotation(POD_ADDRESSES)).unwrap_or_default(),
         }
     }
 }
 
-fn field_of_each_item<'a>(list: &'a Value, name: &'static str) -> impl Iterator<Item = &'a Value> {
-    list.list().iter().map(move |item| &item[name])
-}
-
-fn parse_ip(text: &Value) -> Option<IpAddr> {
-    Some(text.text().parse::<IpAddr>().ok()?.to_canonical())
+fn parse_ip(text: &str) -> Option<IpAddr> {
+    Some(text.parse::<IpAddr>().ok()?.to_canonical())
 }
 
 /// Combines each address with each port. If there are no ports, the port 0 is used.
 fn all_socket_addresses<'a>(
-    addresses: impl Iterator<Item = &'a Value>,
-    ports: &Value,
+    addresses: impl Iterator<Item = &'a String>,
+    mut ports: Vec<u16>,
 ) -> Vec<SocketAddr> {
-    let mut ports: Vec<u16> = field_of_each_item(ports, "port").filter_map(Value::number).collect();
     ports.resize(ports.len().max(1), 0);
-    let addresses = addresses.filter_map(parse_ip);
+    let addresses = addresses.map(String::as_str).filter_map(parse_ip);
     addresses.flat_map(|ip| ports.iter().map(move |port| SocketAddr::new(ip, *port))).collect()
 }

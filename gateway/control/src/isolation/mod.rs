@@ -23,18 +23,19 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use serde_json::{Value, json};
 use skiff_api::gateway::references::permits;
-use skiff_api::meta;
 use skiff_gateway_dataplane::table::{
     Address, AllowedClients, ConfigResult, Fence, Upstream, invalid,
 };
 
 use self::audience::Audience;
+pub(crate) use self::directory::is_controller_managed_slice;
 use self::directory::{AddressDirectory, GatewayExposure};
-pub(crate) use self::directory::{has_selector, is_controller_managed_slice};
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::objects::{ObjectChanges, WatchedObjects};
+use crate::resources::Reference;
+use crate::resources::gateway::ReferenceGrant;
+use crate::resources::service::Service;
 
 /// Creates the checks that keep a route from connecting to the pods of another namespace. It owns a
 /// table that says which namespace each cluster address belongs to. The checks run in the proxy's
@@ -114,8 +115,8 @@ impl NamespaceIsolation {
     ) -> ConfigResult<()> {
         let permissions = BackendPermissions::new(reader, via, purpose);
         let endpoints = upstream.endpoints.get();
-        let has_pods = |service: Value| {
-            service["spec"]["type"] != "ExternalName"
+        let has_pods = |service: Service| {
+            !service.spec.is_external_name()
                 && !permissions.allows_gateway(GatewayExposure::of(&service))
         };
         let refusal = endpoints.iter().find_map(|endpoint| {
@@ -163,16 +164,19 @@ impl BackendPermissions {
     fn new(reader: &Reader<'_>, via: Option<&ObjectKey>, purpose: Purpose) -> Self {
         let from = std::iter::once(reader.subject).chain(via);
         let from = Vec::from_iter(from.map(|key| ObjectKey::new(key.kind, &key.namespace, "")));
-        let applies = |entry: &Value| from.iter().any(|key| entry["namespace"] == *key.namespace);
-        let all_grants = reader.list(Kind::ReferenceGrant, "");
+        let applies = |entry: &Reference| {
+            from.iter().any(|key| entry.namespace.as_deref() == Some(&*key.namespace))
+        };
+        let all_grants: Vec<ReferenceGrant> = reader.list(Kind::ReferenceGrant, "");
         let grants = all_grants
-            .iter()
-            .filter(|grant| grant["spec"]["from"].list().iter().any(applies))
-            .map(|grant| (meta::namespace(grant).to_owned(), grant["spec"].clone()))
+            .into_iter()
+            .filter(|grant| grant.spec.from.iter().any(applies))
+            .map(|grant| (grant.metadata.namespace, grant.raw_spec))
             .collect();
-        let namespace = reader.get(&ObjectKey::new(Kind::Namespace, "", &reader.subject.namespace));
-        let is_account = namespace
-            .is_some_and(|namespace| meta::label(&namespace, skiff_api::account::LABEL).is_some());
+        let namespace =
+            reader.metadata(&ObjectKey::new(Kind::Namespace, "", &reader.subject.namespace));
+        let is_account =
+            namespace.is_some_and(|namespace| namespace.label(skiff_api::account::LABEL).is_some());
         Self { from, grants, purpose, is_account }
     }
 

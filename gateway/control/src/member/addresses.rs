@@ -8,13 +8,13 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use serde_json::Value;
 use skiff_gateway_dataplane::table::{Address, Endpoints};
 
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
-use crate::objects::{CachedObject, WatchedObjects};
-use crate::services::{cluster_ips, fill_endpoint_list, tcp_ports};
+use crate::objects::WatchedObjects;
+use crate::resources::node::Node;
+use crate::resources::service::{EndpointSlice, Service};
+use crate::services::fill_endpoint_list;
 
 #[derive(Default)]
 pub(super) struct PodAddressIndex {
@@ -53,25 +53,29 @@ impl PodAddressIndex {
     }
 
     fn add_node_or_service(&mut self, objects: &WatchedObjects, key: &ObjectKey) {
-        let Some(object) = objects.get(key).map(CachedObject::value) else { return };
+        let Some(stored) = objects.get(key) else { return };
         if key.kind == Kind::Node {
-            let ranges = object["spec"]["podCIDRs"].list().iter();
-            let ranges = ranges.filter_map(|range| range.text().parse().ok());
-            self.pod_ranges.insert(key.clone(), ranges.collect());
+            let node: Node = stored.decode();
+            self.pod_ranges.insert(key.clone(), node.spec.pod_ranges());
             return;
         }
+        let service: Service = stored.decode();
         let slices = objects.endpoint_slices_of(key);
-        for ip in cluster_ips(&object) {
-            for (number, port) in tcp_ports(&object["spec"]) {
-                let endpoints = endpoints_in_family(&slices, port["name"].text(), ip);
-                self.services.insert(SocketAddr::new(ip, number), (key.clone(), endpoints));
+        for ip in service.spec.cluster_addresses() {
+            for port in service.spec.tcp_ports() {
+                let endpoints = endpoints_in_family(&slices, &port.name, ip);
+                self.services.insert(SocketAddr::new(ip, port.port), (key.clone(), endpoints));
             }
         }
     }
 }
 
 /// Returns the endpoints of a port that have the same IP family as `cluster_ip`.
-fn endpoints_in_family(slices: &[Value], port_name: &str, cluster_ip: IpAddr) -> Vec<SocketAddr> {
+fn endpoints_in_family(
+    slices: &[EndpointSlice],
+    port_name: &str,
+    cluster_ip: IpAddr,
+) -> Vec<SocketAddr> {
     let list = Endpoints::default();
     fill_endpoint_list(&list, slices, port_name, None);
     Vec::from_iter(list.get().iter().filter_map(|endpoint| match endpoint.address {

@@ -19,7 +19,6 @@ use futures::future::BoxFuture;
 use kube::Client;
 use skiff_api::gateway::{NAME, NAMESPACE};
 use skiff_api::mesh::RUNNING;
-use skiff_api::meta;
 use skiff_gateway_dataplane::table::{ClientTls, Dial, Dialler};
 use skiff_mesh_identity::directory::{Directory, PATIENCE};
 use skiff_mesh_identity::{Certificates, Held};
@@ -66,8 +65,8 @@ impl Membership {
                 .addresses
                 .send_modify(|addresses| changed.for_each(|key| addresses.update(objects, key)));
         }
-        let namespace = objects.get(changes.edited.get(&key)?)?.value();
-        self.is_announced = meta::annotation(&namespace, RUNNING).is_some();
+        let namespace = objects.get(changes.edited.get(&key)?)?.metadata();
+        self.is_announced = namespace.annotation(RUNNING).is_some();
         (self.is_announced && self.joined.is_none()).then(|| self.join_mesh(objects))
     }
 

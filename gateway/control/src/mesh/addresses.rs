@@ -8,15 +8,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use serde_json::Value;
 use skiff_gateway_dataplane::table::{Address, Endpoint};
 use skiff_mesh_identity::directory::{Directory, Workload};
 
 use super::port_router::PortRouter;
 use super::service::{AddressKind, MeshService};
 use crate::isolation::audience::allowed_source_ranges;
-use crate::json::Json as _;
 use crate::objects::CachedObject;
+use crate::resources::node::{Node, NodeStatus};
+use crate::resources::service::{BalancerAddress, Service, ServiceStatus};
 
 #[derive(Default)]
 pub(super) struct ServiceAddressIndex {
@@ -42,17 +42,10 @@ pub(super) struct NodeAddresses {
 
 impl NodeAddresses {
     pub(super) fn new(stored: &CachedObject) -> Self {
-        let node = stored.value();
-        let status = stored.status();
-        let addresses = status["addresses"].list();
-        let ranges = node["spec"]["podCIDRs"].list();
-        Self {
-            addresses: addresses
-                .iter()
-                .filter_map(|entry| entry["address"].text().parse().ok())
-                .collect(),
-            pod_ranges: ranges.iter().filter_map(|range| range.text().parse().ok()).collect(),
-        }
+        let node: Node = stored.decode();
+        let status: NodeStatus = stored.decode_status();
+        let addresses = status.addresses.iter().filter_map(|entry| entry.address.parse().ok());
+        Self { addresses: addresses.collect(), pod_ranges: node.spec.pod_ranges() }
     }
 }
 
@@ -72,19 +65,19 @@ impl ServiceAddressIndex {
         if !service.is_exposed {
             return;
         }
-        let object = stored.value();
-        let status = stored.status();
+        let object: Service = stored.decode();
+        let status: ServiceStatus = stored.decode_status();
         for router in routers {
             self.node_ports.extend(router.port.node_port.map(|port| (port, router.clone())));
             let port = router.port.number;
-            let balancers = status["loadBalancer"]["ingress"].list().iter();
+            let balancers = status.load_balancer.ingress.iter();
             let balancers = balancers
                 .filter(|entry| may_bypass_balancer(entry, port))
-                .map(|entry| (&entry["ip"], allowed_source_ranges(&object)));
-            let external_ips = object["spec"]["externalIPs"].list().iter();
+                .map(|entry| (&entry.ip, allowed_source_ranges(&object)));
+            let external_ips = object.spec.external_ips.iter();
             let external_ips = external_ips.filter(|_| !is_in_user_namespace).map(|ip| (ip, None));
             for (ip, sources) in external_ips.chain(balancers) {
-                let Ok(ip) = ip.text().parse() else { continue };
+                let Ok(ip) = ip.parse() else { continue };
                 let entry = self.external.entry(SocketAddr::new(ip, port));
                 entry.or_insert_with(|| ExternalAddress { router: router.clone(), sources });
             }
@@ -177,9 +170,9 @@ impl ServiceAddressIndex {
 /// Returns whether pods may bypass the load balancer for this entry of
 /// `status.loadBalancer.ingress`. The entry must apply to `port`, and its `ipMode` must not be
 /// `Proxy`.
-fn may_bypass_balancer(ingress: &Value, port: u16) -> bool {
-    let granted = ingress["ports"].list();
-    ingress["ipMode"] != "Proxy"
+fn may_bypass_balancer(ingress: &BalancerAddress, port: u16) -> bool {
+    let granted = &ingress.ports;
+    ingress.ip_mode != "Proxy"
         && (granted.is_empty()
-            || granted.iter().any(|entry| entry["port"] == port && entry["protocol"] == "TCP"))
+            || granted.iter().any(|entry| entry.port == port && entry.protocol == "TCP"))
 }

@@ -4,11 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde_json::Value;
 use skiff_gateway_dataplane::table::{Policy, Route, StreamRoute};
 use skiff_mesh_identity::directory::Workload;
 
-use crate::json::Json as _;
 use crate::kind::ObjectKey;
 
 /// A label selector. It selects the pods that have all of these labels.
@@ -60,11 +58,6 @@ impl RouteAttachment {
         (self.namespaces.is_empty() || self.namespaces.contains(&client.namespace))
             && selects_pod(&self.labels, client)
     }
-}
-
-pub(crate) fn parse_selector(labels: &Value) -> Selector {
-    let entries = labels.entries();
-    entries.map(|(name, value)| (name.clone(), value.text().to_owned())).collect()
 }
 
 pub(crate) fn selects_pod(selector: &Selector, pod: &Workload) -> bool {

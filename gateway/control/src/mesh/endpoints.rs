@@ -12,16 +12,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 
-use serde_json::Value;
 use skiff_gateway_dataplane::table::{Address, ConfigResult, Endpoints, Fence, Upstream, invalid};
 use skiff_mesh_identity::directory::Directory;
 
 use super::attachment::{Selector, selects_pod};
 use crate::isolation::service_from_dns_name;
-use crate::json::Json as _;
 use crate::kind::ObjectKey;
 use crate::memo::Reader;
 use crate::objects::WatchedObjects;
+use crate::resources::service::{
+    EndpointSlice, Named, PortRef, Service, ServicePort, ServiceSpec, SliceEndpoint, TopologyHints,
+};
 use crate::services::{fill_endpoint_list, find_service_port, upstream_for_service};
 
 /// The lists of endpoints that the mesh's routes use.
@@ -58,25 +59,25 @@ impl EndpointLists {
         &self,
         reader: &Reader<'_>,
         key: &ObjectKey,
-        port: &Value,
+        port: &PortRef,
         subset: &Selector,
     ) -> ConfigResult<Upstream> {
-        let service = reader.require(key)?;
-        let spec = &service["spec"];
+        let service: Service = reader.require(key)?;
+        let spec = &service.spec;
         let (service_port, number) = find_service_port(key, spec, port, "TCP")?;
-        if spec["type"] != "ExternalName" {
+        if !spec.is_external_name() {
             let selection = EndpointFilter {
                 subset: subset.clone(),
                 ..EndpointFilter::for_service_port(spec, service_port)
             };
             return Ok(upstream_for_service(key, number, self.get_or_create_list(key, selection)));
         }
-        let address = Address::Name(spec["externalName"].text().into(), number);
+        let address = Address::Name(spec.external_name.as_str().into(), number);
         match service_from_dns_name(&address) {
             Some(other)
                 if reader
-                    .get(&other)
-                    .is_some_and(|target| target["spec"]["type"] == "ExternalName") =>
+                    .get::<ServiceSpec>(&other)
+                    .is_some_and(|target| target.spec.is_external_name()) =>
             {
                 Err(invalid!(
                     "{key} is an ExternalName Service that points to {other}, which is also of \
@@ -86,7 +87,7 @@ impl EndpointLists {
             // The `externalName` points to a Service inside the cluster, so use the endpoints of
             // that Service. DNS would return only its cluster IP, but mutual TLS needs the address
             // of a pod.
-            Some(other) => self.resolve_upstream(reader, &other, &number.into(), subset),
+            Some(other) => self.resolve_upstream(reader, &other, &PortRef::Number(number), subset),
             None => Ok(upstream_for_service(key, number, external_host_endpoints(address))),
         }
     }
@@ -146,36 +147,41 @@ impl EndpointFilter {
     /// Selects the endpoints of a Service's port that have the IP family of the first cluster IP.
     /// With both families, each pod would be listed twice, and it may not listen on its second
     /// address.
-    pub(super) fn for_service_port(spec: &Value, port: &Value) -> Self {
-        let is_local = spec["internalTrafficPolicy"] == "Local";
-        let family = match spec["clusterIPs"].list() {
-            [first, _] => Some(if first.text().contains(':') { "IPv6" } else { "IPv4" }),
+    pub(super) fn for_service_port(spec: &ServiceSpec, port: &ServicePort) -> Self {
+        let is_local = spec.internal_traffic_policy == "Local";
+        let family = match spec.cluster_ips.as_slice() {
+            [first, _] => Some(if first.contains(':') { "IPv6" } else { "IPv4" }),
             _ => None,
         };
-        Self { port_name: port["name"].text().to_owned(), family, is_local, ..Self::default() }
+        Self { port_name: port.name.clone(), family, is_local, ..Self::default() }
     }
 
     fn keep_matching_and_nearby_endpoints(
         &self,
-        mut slices: Vec<Value>,
+        mut slices: Vec<EndpointSlice>,
         locality: &ClientLocality,
         directory: &Directory,
-    ) -> Vec<Value> {
+    ) -> Vec<EndpointSlice> {
         slices.retain(|slice| {
-            self.family.is_none_or(|family| slice["addressType"] == family)
-                && slice["ports"].list().iter().any(|port| port["name"].text() == self.port_name)
+            self.family.is_none_or(|family| slice.address_type == family)
+                && slice.ports.iter().any(|port| port.name == self.port_name)
         });
         if !self.subset.is_empty() {
             retain_endpoints(&mut slices, &|endpoint| {
-                let ip = endpoint["addresses"][0].text().parse().ok();
-                ip.and_then(|ip| directory.get(ip))
-                    .is_some_and(|pod| selects_pod(&self.subset, &pod))
+                let pod = endpoint.ip().and_then(|ip| directory.get(ip));
+                pod.is_some_and(|pod| selects_pod(&self.subset, &pod))
             });
         }
         if self.is_local {
-            retain_endpoints(&mut slices, &|endpoint| endpoint["nodeName"] == locality.node);
-        } else if !apply_topology_hints(&mut slices, "forNodes", &locality.node) {
-            apply_topology_hints(&mut slices, "forZones", &locality.zone);
+            retain_endpoints(&mut slices, &|endpoint| {
+                endpoint.node_name.as_ref() == Some(&locality.node)
+            });
+        } else if !apply_topology_hints(
+            &mut slices,
+            |hints| hints.for_nodes.as_slice(),
+            &locality.node,
+        ) {
+            apply_topology_hints(&mut slices, |hints| hints.for_zones.as_slice(), &locality.zone);
         }
         slices
     }
@@ -208,24 +214,25 @@ fn external_host_endpoints(address: Address) -> Arc<Endpoints> {
 /// Keeps only the endpoints whose topology hints in `field` contain `location`. There are two
 /// conditions: every ready endpoint must have hints, and at least one ready endpoint must remain.
 /// Returns whether the hints were applied.
-fn apply_topology_hints(slices: &mut [Value], field: &str, location: &str) -> bool {
-    let is_near = |endpoint: &Value| {
-        endpoint["hints"][field].list().iter().any(|hint| hint["name"] == location)
-    };
-    let endpoints = slices.iter().flat_map(|slice| slice["endpoints"].list());
-    let mut ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false);
-    let applies = ready.clone().any(is_near)
-        && ready.all(|endpoint| !endpoint["hints"][field].list().is_empty());
+fn apply_topology_hints(
+    slices: &mut [EndpointSlice],
+    field: fn(&TopologyHints) -> &[Named],
+    location: &str,
+) -> bool {
+    let is_near =
+        |endpoint: &SliceEndpoint| field(&endpoint.hints).iter().any(|hint| hint.name == location);
+    let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
+    let mut ready = endpoints.filter(|endpoint| endpoint.is_ready());
+    let applies =
+        ready.clone().any(is_near) && ready.all(|endpoint| !field(&endpoint.hints).is_empty());
     if applies {
         retain_endpoints(slices, &is_near);
     }
     applies
 }
 
-fn retain_endpoints(slices: &mut [Value], keep: &dyn Fn(&Value) -> bool) {
-    for endpoints in
-        slices.iter_mut().filter_map(|slice| slice.get_mut("endpoints")?.as_array_mut())
-    {
-        endpoints.retain(keep);
+fn retain_endpoints(slices: &mut [EndpointSlice], keep: &dyn Fn(&SliceEndpoint) -> bool) {
+    for slice in slices {
+        slice.endpoints.retain(keep);
     }
 }

@@ -14,10 +14,9 @@ use super::port_router::PortRouter;
 use super::route::{self, ParentService};
 use super::service::{self, MeshService};
 use super::table::Table;
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, MissingReferences, PerObjectConfigCache};
-use crate::objects::{ObjectChanges, WatchedObjects, ZONE_LABEL};
+use crate::objects::{CachedObject, ObjectChanges, WatchedObjects, ZONE_LABEL};
 use crate::policies::Policies;
 use crate::services::Services;
 use crate::translation::TranslationContext;
@@ -126,11 +125,11 @@ impl MeshModel {
         self.istio.update(&mut pass, lists, policies, &self.checked_services.isolation);
         self.routes.update(&mut pass, Kind::MESH_ROUTES, &|reader, _, object| {
             let scope = TranslationContext::new(reader, services, policies);
-            Some(route::plan_mesh_route(scope, lists, &self.istio, object))
+            Some(route::plan_mesh_route(scope, lists, &self.istio, &object.decode()))
         });
         self.services.update(&mut pass, &[Kind::Service], &|reader, _, object| {
             let scope = TranslationContext::new(reader, services, policies);
-            Some(Arc::new(service::plan_mesh_service(scope, lists, &self.istio, object)))
+            Some(Arc::new(service::plan_mesh_service(scope, lists, &self.istio, &object.decode())))
         });
         pass.translated
     }
@@ -144,11 +143,11 @@ impl MeshModel {
     ) -> bool {
         let mut has_changed = false;
         for key in changes.edited.iter().filter(|key| key.kind == Kind::Namespace) {
-            has_changed |=
-                match objects.value(key)["metadata"]["labels"].get(skiff_api::account::LABEL) {
-                    Some(_) => self.user_namespaces.insert(key.name.clone()),
-                    None => self.user_namespaces.remove(&key.name),
-                };
+            let namespace = objects.get(key).map(CachedObject::metadata).unwrap_or_default();
+            has_changed |= match namespace.label(skiff_api::account::LABEL) {
+                Some(_) => self.user_namespaces.insert(key.name.clone()),
+                None => self.user_namespaces.remove(&key.name),
+            };
         }
         has_changed
     }
@@ -165,7 +164,7 @@ impl MeshModel {
         let own_key = changes.edited.get(&ObjectKey::new(Kind::Node, "", &self.locality.node));
         if let Some(own_node) = own_key.and_then(|key| objects.get(key)) {
             self.locality.zone =
-                own_node.value()["metadata"]["labels"][ZONE_LABEL].text().to_owned();
+                own_node.metadata().label(ZONE_LABEL).unwrap_or_default().to_owned();
             // The zone may have changed, and topology hints depend on it.
             changes.endpoints.extend(objects.keys(Kind::Service));
         }

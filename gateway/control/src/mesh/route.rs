@@ -8,9 +8,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde_json::{Value, json};
 use skiff_api::reasons;
-use skiff_api::untyped::Place as _;
 use skiff_gateway_dataplane::table::{AppProtocol, Policy};
 
 use super::attachment::{RouteAttachment, Selector};
@@ -20,10 +18,12 @@ use super::service::app_protocol;
 use crate::gateway_api::backends::BackendClient;
 use crate::gateway_api::route::RouteRules;
 use crate::gateway_api::rules;
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::problem::Problem;
-use crate::services::{cluster_ips, find_service_port, tcp_ports};
+use crate::resources::route::{BackendRef, RouteObject};
+use crate::resources::service::{PortRef, Service};
+use crate::resources::{Reference, quoted};
+use crate::services::find_service_port;
 use crate::translation::TranslationContext;
 
 /// The result of applying a route, such as an HTTPRoute, to one of the Services in its
@@ -42,18 +42,18 @@ pub(super) fn plan_mesh_route(
     scope: TranslationContext<'_>,
     lists: &EndpointLists,
     istio: &TranslatedIstioObjects,
-    route: &Value,
+    route: &RouteObject,
 ) -> Vec<ParentService> {
-    let spec = &route["spec"];
-    let references = spec["parentRefs"].list().iter().enumerate();
-    let parents = references.filter(|(_, to)| to["kind"] == "Service").map(|(index, reference)| {
-        let namespace = reference["namespace"].as_str().unwrap_or(&scope.key.namespace);
-        let service = ObjectKey::new(Kind::Service, namespace, reference["name"].text());
+    let references = route.spec.parent_refs.iter().enumerate();
+    let parents = references.filter(|(_, to)| to.has_kind("Service")).map(|(index, reference)| {
+        let namespace = reference.namespace.as_deref().unwrap_or(&scope.key.namespace);
+        let service = ObjectKey::new(Kind::Service, namespace, &reference.name);
         let ports = select_parent_ports(scope, &service, reference);
-        let attach =
-            |port: &u16| Arc::new(attach_route_to_port(scope, lists, istio, spec, &service, *port));
+        let attach = |port: &u16| {
+            Arc::new(attach_route_to_port(scope, lists, istio, route, &service, *port))
+        };
         let attachments = ports.iter().flatten().map(attach).collect();
-        let (rules, _) = plan_rules(scope, lists, istio, spec);
+        let (rules, _) = plan_rules(scope, lists, istio, route, None);
         let refused = ports.err().or_else(|| rules.rejection_reason().cloned());
         ParentService { index, refused, rules, attachments }
     });
@@ -64,35 +64,36 @@ pub(super) fn plan_mesh_route(
 fn select_parent_ports(
     scope: TranslationContext<'_>,
     key: &ObjectKey,
-    reference: &Value,
+    reference: &Reference,
 ) -> Result<Vec<u16>, Problem> {
     let missing = |message| Problem::new(reasons::NO_MATCHING_PARENT, message);
     let unsupported = |message| Problem::new("UnsupportedValue", message);
     // Accept the group `core` too, because Linkerd's guides use it. If the group is omitted, the
     // API server fills in the group of Gateways, which is wrong for a Service.
-    if !matches!(reference["group"].text(), "" | "core") {
+    let group = reference.group.as_deref().unwrap_or_default();
+    if !matches!(group, "" | "core") {
         return Err(missing(format!(
             "{key} is not in the API group {}; set group: \"\" in parentRefs",
-            reference["group"]
+            quoted(group)
         )));
     }
-    let service = scope.reader.require(key).map_err(|error| missing(error.message))?;
-    if cluster_ips(&service).is_empty() {
+    let service: Service = scope.reader.require(key).map_err(|error| missing(error.message))?;
+    if service.spec.cluster_addresses().is_empty() {
         return Err(unsupported(format!(
             "{key} has no cluster IP, so the mesh cannot recognise requests to it; use it as a \
              backend of a Service that has a cluster IP"
         )));
     }
-    let mut ports = Vec::from_iter(tcp_ports(&service["spec"]).filter(|(number, port)| {
-        reference.get("port").is_none_or(|wanted| wanted == number)
-            && reference.get("sectionName").is_none_or(|name| *name == port["name"])
+    let mut ports = Vec::from_iter(service.spec.tcp_ports().filter(|port| {
+        reference.port.is_none_or(|wanted| wanted == port.port)
+            && reference.section_name.as_ref().is_none_or(|name| *name == port.name)
     }));
     if ports.is_empty() {
         return Err(missing(format!(
             "{key} has no TCP port that matches parentRefs; check sectionName and port"
         )));
     }
-    ports.retain(|(_, port)| {
+    ports.retain(|port| {
         scope.key.kind == Kind::TcpRoute || app_protocol(port) != AppProtocol::Opaque
     });
     if ports.is_empty() {
@@ -101,27 +102,27 @@ fn select_parent_ports(
              appProtocol: http"
         )));
     }
-    Ok(ports.into_iter().map(|(number, _)| number).collect())
+    Ok(ports.into_iter().map(|port| port.port).collect())
 }
 
 fn attach_route_to_port(
     scope: TranslationContext<'_>,
     lists: &EndpointLists,
     istio: &TranslatedIstioObjects,
-    spec: &Value,
+    route: &RouteObject,
     service: &ObjectKey,
     port: u16,
 ) -> RouteAttachment {
     // A rule without backends sends its requests to the Service and port that the client has
     // dialled.
-    let mut spec = spec.clone();
-    for rule in spec.get_mut("rules").and_then(Value::as_array_mut).into_iter().flatten() {
-        if rule.is_object() && rule["backendRefs"].list().is_empty() {
-            *rule.place(&["backendRefs"]) =
-                json!([{"namespace": service.namespace, "name": service.name, "port": port}]);
-        }
-    }
-    let (RouteRules { http, stream, .. }, policies) = plan_rules(scope, lists, istio, &spec);
+    let dialled = BackendRef {
+        namespace: Some(service.namespace.to_string()),
+        name: service.name.to_string(),
+        port: Some(port),
+        ..BackendRef::default()
+    };
+    let (RouteRules { http, stream, .. }, policies) =
+        plan_rules(scope, lists, istio, route, Some(&dialled));
     let (rank, namespaces) = if scope.key.namespace == service.namespace {
         (RouteAttachment::PRODUCER_RANK, Vec::new())
     } else {
@@ -143,23 +144,24 @@ fn plan_rules(
     scope: TranslationContext<'_>,
     lists: &EndpointLists,
     istio: &TranslatedIstioObjects,
-    spec: &Value,
+    object: &RouteObject,
+    default_backend: Option<&BackendRef>,
 ) -> (RouteRules, Vec<Arc<Policy>>) {
     let TranslationContext { reader, policies, .. } = scope;
     let by_upstream = RefCell::new(BTreeMap::new());
-    let resolve = |key: &ObjectKey, port: &Value| {
+    let resolve = |key: &ObjectKey, port: &PortRef| {
         let upstream = lists.resolve_upstream(reader, key, port, &Selector::new())?;
-        let service = reader.get(key).unwrap_or_default();
-        let (port, _) = find_service_port(key, &service["spec"], port, "TCP")?;
-        let native = policies.outbound_policies_for(reader, key, port["name"].text());
-        let number = port["port"].number().unwrap_or_default();
+        let service: Service = reader.get(key).unwrap_or_default();
+        let (port, _) = find_service_port(key, &service.spec, port, "TCP")?;
+        let native = policies.outbound_policies_for(reader, key, &port.name);
         let policy = istio
             .destination_rules_for(reader, key)
-            .policy_for_upstream(&upstream, number, "", native)?;
+            .policy_for_upstream(&upstream, port.port, "", native)?;
         by_upstream.borrow_mut().extend(policy.map(|policy| (upstream.name.clone(), policy)));
         Ok(upstream)
     };
-    let mut rules = rules::plan_rules(scope, BackendClient::Member(&resolve), spec);
+    let client = BackendClient::Member { resolve: &resolve, default_backend };
+    let mut rules = rules::plan_rules(scope, client, object);
     if rules.stream.is_some() {
         return (rules, by_upstream.into_inner().into_values().collect());
     }

@@ -21,6 +21,7 @@ use super::status::plan_status_and_event_writes;
 use super::table::Table;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::WatchedObjects;
+use crate::resources::Conditions;
 use crate::watch::{
     MISSING_DATA_TIMEOUT, TRIM_EVENTS, TRIM_PAUSE, WARNING_DELAY, WatchEventStream, watch_kind,
 };
@@ -129,7 +130,7 @@ impl MeshState {
                 &format!("{plural}.{group}"),
             ));
             if definition.is_some_and(|crd| {
-                conditions::is_true(conditions::of(&crd.status()), "Established")
+                conditions::is_true(&crd.decode_status::<Conditions>().conditions, "Established")
             }) {
                 self.istio_watches.entry(kind).or_insert_with(|| {
                     let (events, handle) = abortable(watch_kind(client, kind));

@@ -7,16 +7,14 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use serde_json::Value;
 use skiff_gateway_dataplane::table::policy::Balance;
 use skiff_gateway_dataplane::table::{AppProtocol, Endpoints, Policy, Template};
 use skiff_mesh_identity::directory::Workload;
 
-use super::attachment::{Selector, parse_selector, selects_pod};
+use super::attachment::{Selector, selects_pod};
 use super::endpoints::{EndpointFilter, EndpointLists};
 use super::istio::TranslatedIstioObjects;
-use crate::json::Json as _;
-use crate::services::{cluster_ips, tcp_ports};
+use crate::resources::service::{self as resource, PortRef, Service, ServiceSpec};
 use crate::translation::TranslationContext;
 
 pub(super) struct MeshService {
@@ -41,7 +39,7 @@ pub(super) struct ServicePort {
     /// `AddressKind`: for IPv4 or IPv6, and for the cluster IP or an external address.
     pub(super) endpoints: Vec<(AddressKind, Arc<Endpoints>)>,
     /// The `targetPort`, which is the number or the name of the port in the pods.
-    target: Value,
+    target: PortRef,
 }
 
 /// Describes the Service address that a client has connected to: IPv4 or IPv6, and cluster IP or
@@ -68,18 +66,18 @@ pub(super) fn plan_mesh_service(
     scope: TranslationContext<'_>,
     lists: &EndpointLists,
     istio: &TranslatedIstioObjects,
-    service: &Value,
+    service: &Service,
 ) -> MeshService {
     let TranslationContext { key, reader, policies, .. } = scope;
-    let spec = &service["spec"];
-    let cluster_ips = cluster_ips(service);
-    let is_exposed = matches!(spec["type"].text(), "NodePort" | "LoadBalancer")
-        || !spec["externalIPs"].list().is_empty();
+    let spec = &service.spec;
+    let cluster_ips = spec.cluster_addresses();
+    let is_exposed =
+        matches!(spec.type_.as_str(), "NodePort" | "LoadBalancer") || !spec.external_ips.is_empty();
     let kinds = cluster_ips
         .iter()
         .flat_map(|ip| [AddressKind::cluster_ip(*ip), AddressKind::external(*ip)]);
     let kinds = kinds.filter(|kind| is_exposed || !kind.is_external);
-    let ports = tcp_ports(spec).map(|(number, port)| {
+    let ports = spec.tcp_ports().map(|port| {
         let endpoints = kinds.clone().map(|kind| {
             let mut selection = EndpointFilter::for_service_port(spec, port);
             selection.is_local &= !kind.is_external;
@@ -91,23 +89,18 @@ pub(super) fn plan_mesh_service(
             (kind, lists.get_or_create_list(key, selection))
         });
         let mut settings = Vec::from_iter(session_affinity_policy(scope, spec));
-        settings.extend(policies.client_policies_for_service(reader, key, port["name"].text()));
+        settings.extend(policies.client_policies_for_service(reader, key, &port.name));
         Arc::new(ServicePort {
-            number,
-            node_port: port["nodePort"].number().filter(|number| *number != 0),
+            number: port.port,
+            node_port: port.node_port.filter(|number| *number != 0),
             app_protocol: app_protocol(port),
             policies: settings,
-            unrouted: istio.destination_rules_for(reader, key).policy_for_subset(number, ""),
+            unrouted: istio.destination_rules_for(reader, key).policy_for_subset(port.port, ""),
             endpoints: endpoints.collect(),
-            target: port.get("targetPort").unwrap_or(&port["port"]).clone(),
+            target: port.pod_port(),
         })
     });
-    MeshService {
-        ports: ports.collect(),
-        cluster_ips,
-        is_exposed,
-        selector: parse_selector(&spec["selector"]),
-    }
+    MeshService { ports: ports.collect(), cluster_ips, is_exposed, selector: spec.selector.clone() }
 }
 
 impl MeshService {
@@ -119,21 +112,16 @@ impl MeshService {
         port: u16,
     ) -> impl Iterator<Item = AppProtocol> {
         let is_selected = !self.selector.is_empty() && selects_pod(&self.selector, pod);
-        let is_same_port = move |target: &Value| {
-            *target == port
-                || pod.ports.iter().any(|(name, number)| *number == port && target == name)
-        };
-        let ports = self
-            .ports
-            .iter()
-            .filter(move |service_port| is_selected && is_same_port(&service_port.target));
+        let ports = self.ports.iter().filter(move |service_port| {
+            is_selected && service_port.target.is_pod_port(port, &pod.ports)
+        });
         ports.map(|service_port| service_port.app_protocol)
     }
 }
 
 /// Returns the protocol that a Service's port declares in its `appProtocol`, or else in its name.
-pub(super) fn app_protocol(port: &Value) -> AppProtocol {
-    protocol_from_name(port["appProtocol"].as_str().unwrap_or(port["name"].text()))
+pub(super) fn app_protocol(port: &resource::ServicePort) -> AppProtocol {
+    protocol_from_name(port.app_protocol.as_deref().unwrap_or(&port.name))
 }
 
 /// Parses the value of `appProtocol`, or a port name of the form `PROTOCOL[-SUFFIX]`.
@@ -151,8 +139,11 @@ pub(super) fn protocol_from_name(name: &str) -> AppProtocol {
 /// Returns the policy that implements `sessionAffinity: ClientIP`, if the Service has that setting.
 /// A client's first endpoint is chosen by a hash, so the choice is the same after the mesh proxy
 /// restarts.
-fn session_affinity_policy(scope: TranslationContext<'_>, spec: &Value) -> Option<Arc<Policy>> {
-    if spec["sessionAffinity"] != "ClientIP" {
+fn session_affinity_policy(
+    scope: TranslationContext<'_>,
+    spec: &ServiceSpec,
+) -> Option<Arc<Policy>> {
+    if spec.session_affinity != "ClientIP" {
         return None;
     }
     let mut policy = Policy { name: scope.key.to_string(), ..Policy::default() };

@@ -27,14 +27,15 @@ pub(super) fn plan_status_and_event_writes(
     now: &str,
 ) -> Vec<PlannedWrite> {
     let Some(stored) = objects.get(key) else { return Vec::new() };
-    let object = stored.value();
+    let metadata = &stored.metadata();
     let observed = stored.status();
-    let subject = ObjectForStatusUpdate { key, object: &object, observed: &observed, now };
+    let subject = ObjectForStatusUpdate { key, stored, metadata, observed: &observed, now };
     let mut desired = None;
     let mut warnings = model.istio.warnings(key);
     if let Some(parents) = model.routes.get(key) {
+        let references = subject.parent_references();
         let desired_entries = parents.iter().map(|parent| {
-            let reference = object["spec"]["parentRefs"][parent.index].clone();
+            let reference = references.get(parent.index).cloned().unwrap_or_default();
             let conflict = model.conflicts.get(&(key.clone(), parent.index)).map(|winner| {
                 let advice =
                     "a port can have only one kind of route; set different ports in parentRefs";
@@ -67,7 +68,7 @@ pub(super) fn plan_status_and_event_writes(
         desired = istio_policy_status(subject, last_selectors);
     }
     let status = plan_status_write(key, stored, desired);
-    status.into_iter().chain(plan_warning_events(NAME, key, &object, &warnings, now)).collect()
+    status.into_iter().chain(plan_warning_events(NAME, subject, &warnings)).collect()
 }
 
 /// Returns whether a TrafficPolicy targets a route that does not exist, and the policy's status

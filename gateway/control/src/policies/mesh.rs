@@ -5,10 +5,10 @@
 //! calls. A client therefore cannot bypass an access rule by connecting directly to a pod's
 //! address.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 use skiff_api::messages::DOES_NOT_EXIST;
 use skiff_gateway_dataplane::table::policy::{Balance, MutualTls};
 use skiff_gateway_dataplane::table::{Policy, invalid};
@@ -19,6 +19,9 @@ use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::problem::Problem;
+use crate::resources::policy::{KeySources, TrafficPolicy};
+use crate::resources::service::{PortRef, ServiceSpec};
+use crate::resources::{StringMap, decode};
 
 const CLIENT_SIDE_FIELDS: [&str; 8] = [
     "retry",
@@ -30,7 +33,6 @@ const CLIENT_SIDE_FIELDS: [&str; 8] = [
     "connectionPool",
     "waitForBackend",
 ];
-pub(super) const MESH_ONLY_FIELDS: [&str; 2] = ["mutualTLS", "authorization"];
 const GATEWAY_ONLY_FIELDS: [&str; 3] = ["cache", "consumer", "scaleToZero"];
 
 /// The result of translating a TrafficPolicy for the mesh. It exists only for a policy that targets
@@ -61,9 +63,9 @@ struct InboundPolicyForPods {
 /// in the namespace.
 #[derive(Default)]
 struct TargetPods {
-    selector: Map<String, Value>,
+    selector: StringMap,
     /// The number or the name of the pods' port. `None` selects all ports.
-    port: Option<Value>,
+    port: Option<PortRef>,
     /// Whether this is the last known selector of a Service that was deleted or has lost its
     /// selector.
     is_remembered: bool,
@@ -94,19 +96,20 @@ impl MeshPolicyPlan {
 /// Translates a TrafficPolicy for the mesh, and finds the pods that the policy targets. Returns
 /// `None` if no target is a Service or a namespace.
 ///
-/// `spec` is split into two parts. One has the fields for outgoing calls, such as retries. The
+/// The spec is split into two parts. One has the fields for outgoing calls, such as retries. The
 /// other has the fields for incoming calls, such as access checks. `translate` is called separately
 /// for each part.
 pub(super) fn plan_policy_for_mesh(
     reader: &Reader<'_>,
     last_selections: &LastKnownServiceSelectors,
     targets: &[PolicyTarget],
-    spec: &Value,
+    object: &TrafficPolicy,
     translate: &dyn Fn(&Value) -> Policy,
 ) -> Option<MeshPolicyPlan> {
     let is_mesh_target =
         |(key, _): &&PolicyTarget| matches!(key.kind, Kind::Service | Kind::Namespace);
     targets.iter().find(is_mesh_target)?;
+    let spec = &object.raw_spec;
     let half = |is_client| {
         let mut half = spec.as_object()?.clone();
         half.retain(|name, _| name != "targetRefs" && !GATEWAY_ONLY_FIELDS.contains(&&**name));
@@ -120,7 +123,7 @@ pub(super) fn plan_policy_for_mesh(
     let mistakes = at_server.iter().chain(&client_half).flat_map(|half| &half.invalid);
     let mut problems = Vec::from_iter(mistakes.map(|cause| Problem::new("Invalid", cause.clone())));
     if let Some((other, _)) = targets.iter().find(|target| !is_mesh_target(target))
-        && let Some(name) = MESH_ONLY_FIELDS.iter().find(|name| spec.get(name).is_some())
+        && let Some(name) = object.spec.mesh_only_field()
     {
         let cause = format!(
             "{other} answers 500, because {name} needs a Service or Namespace as the target"
@@ -131,7 +134,7 @@ pub(super) fn plan_policy_for_mesh(
     // If a targeted Service is deleted or loses its selector, the TrafficPolicy still protects the
     // pods that the Service selected last. Prepare the policy for that case: it no longer permits
     // unencrypted connections.
-    let without_service = match spec["mutualTLS"] == "Permissive" {
+    let without_service = match object.spec.mutual_tls.as_deref() == Some("Permissive") {
         true => server_half().map(without_permissive_mtls).map(Arc::new),
         false => at_server.clone(),
     };
@@ -229,16 +232,12 @@ impl InboundPoliciesByNamespace {
     pub(crate) fn policies_for_pod_port(
         &self,
         namespace: &str,
-        labels: &BTreeMap<String, String>,
+        labels: &StringMap,
         named_ports: &[(String, u16)],
         port: u16,
     ) -> Vec<Arc<Policy>> {
-        let port_names = || named_ports.iter().filter(|(_, number)| *number == port);
-        let has_label = |(key, expected): (&String, &Value)| {
-            labels.get(key).is_some_and(|actual| expected == actual)
-        };
-        let is_this_port =
-            |selected: &Value| *selected == port || port_names().any(|(name, _)| selected == name);
+        let has_label = |(key, expected): (&String, &String)| labels.get(key) == Some(expected);
+        let is_this_port = |selected: &PortRef| selected.is_pod_port(port, named_ports);
         let mut policies = Vec::new();
         for InboundPolicyForPods { pods, policy } in
             self.0.get(namespace).into_iter().flatten().map(Arc::as_ref)
@@ -258,10 +257,7 @@ impl InboundPoliciesByNamespace {
 /// does not read Secrets. An invalid policy rejects all requests.
 fn mark_policy_invalid_if_it_uses_secret(mut policy: Policy, spec: &Value) -> Policy {
     for (name, part) in spec.entries() {
-        let mut authorities = part["caCertificateRefs"].list().iter();
-        if part.get("secretRef").is_some()
-            || authorities.any(|reference| reference["kind"] == "Secret")
-        {
+        if decode::<KeySources>(part).uses_secret() {
             policy.invalid = Some(invalid!(
                 "{name}: the mesh reads no Secrets; put public keys in a ConfigMap, or check \
                  passwords and API keys at the gateway"
@@ -315,7 +311,7 @@ fn find_pods_of_policy_target(
         };
     }
     let current_selection =
-        reader.get(target).map(|service| ServiceSelectorAndPorts::new(&service));
+        reader.get::<ServiceSpec>(target).map(|service| ServiceSelectorAndPorts::new(service.spec));
     let cause = match &current_selection {
         None => format!("{target} {DOES_NOT_EXIST}"),
         Some(selection) if selection.selector.is_empty() && needs_pods => {

@@ -15,13 +15,15 @@ use skiff_gateway_dataplane::table::{
 };
 
 pub(crate) use self::mesh::InboundPoliciesByNamespace;
-pub(crate) use self::selections::{LastKnownServiceSelectors, target_references};
+pub(crate) use self::selections::LastKnownServiceSelectors;
 use crate::isolation::{NamespaceIsolation, Purpose};
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache, Reader};
 use crate::problem::Problem;
 use crate::references::load_ca_bundle;
+use crate::resources::policy::{
+    BackendTlsPolicy, BackendValidation, SubjectAltName, TargetSpec, TrafficPolicy,
+};
 use crate::shapes::UnknownFields;
 
 /// The target of a policy: an object, and the name of one of its sections, such as a listener, rule
@@ -63,7 +65,7 @@ pub(crate) struct TrafficPolicyPlan {
 /// The result of translating a BackendTLSPolicy.
 pub(crate) struct BackendTlsPlan {
     targets: Vec<PolicyTarget>,
-    validation: Value,
+    validation: BackendValidation,
     ca_pem: Vec<u8>,
     pub(crate) refused: Option<Problem>,
     pub(crate) unresolved: Option<Problem>,
@@ -76,10 +78,16 @@ impl Policies {
         isolation: &NamespaceIsolation,
     ) {
         self.traffic.update(pass, &[Kind::TrafficPolicy], &|reader, key, object| {
-            Some(plan_traffic_policy(reader, isolation, &self.last_selections, key, object))
+            Some(plan_traffic_policy(
+                reader,
+                isolation,
+                &self.last_selections,
+                key,
+                &object.decode(),
+            ))
         });
         self.backend_tls.update(pass, &[Kind::BackendTlsPolicy], &|reader, key, object| {
-            Some(plan_backend_tls(reader, key, object))
+            Some(plan_backend_tls(reader, key, object.decode()))
         });
     }
 
@@ -111,7 +119,9 @@ impl Policies {
             .into_iter();
         let is_missing_section = |(target, name): &PolicyTarget| {
             target == key
-                && reader.get(key).is_some_and(|object| !has_listener_or_rule(&object, name))
+                && reader
+                    .get::<TargetSpec>(key)
+                    .is_some_and(|object| !object.spec.has_section(name))
         };
         let applicable = plans.filter(|(_, plan)| {
             targets_include(&plan.targets, key, section)
@@ -142,14 +152,6 @@ impl Policies {
     }
 }
 
-/// Returns whether an object has a listener or rule with this name. The empty name stands for the
-/// whole object, so it always matches.
-pub(crate) fn has_listener_or_rule(object: &Value, name: &str) -> bool {
-    let mut sections =
-        ["listeners", "rules"].into_iter().flat_map(|field| object["spec"][field].list());
-    name.is_empty() || sections.any(|section| section["name"] == name)
-}
-
 impl BackendTlsPlan {
     /// Builds the TLS settings for connections to the backend. `client` is the certificate that the
     /// Gateway presents to the backend.
@@ -160,7 +162,7 @@ impl BackendTlsPlan {
         if let Some(problem) = &self.unresolved {
             return Err(problem.message.as_str().into());
         }
-        let trust = match self.validation["wellKnownCACertificates"].as_str() {
+        let trust = match self.validation.well_known_ca_certificates.as_deref() {
             None => Trust::Pem(self.ca_pem.clone()),
             Some("System") => Trust::System,
             Some(other) => {
@@ -169,25 +171,25 @@ impl BackendTlsPlan {
                 ));
             }
         };
-        let alt_name = |name: &Value| match name["type"].text() {
-            "URI" => AltName::Uri(name["uri"].text().to_owned()),
-            _ => AltName::Dns(name["hostname"].text().to_owned()),
+        let alt_name = |name: &SubjectAltName| match name.type_.as_str() {
+            "URI" => AltName::Uri(name.uri.clone()),
+            _ => AltName::Dns(name.hostname.clone()),
         };
-        let names = self.validation["subjectAltNames"].list().iter().map(alt_name);
-        ClientTls::new(self.validation["hostname"].text(), trust, names.collect(), client)
+        let names = self.validation.subject_alt_names.iter().map(alt_name);
+        ClientTls::new(&self.validation.hostname, trust, names.collect(), client)
     }
 }
 
 /// Reads the targets of a TrafficPolicy from its `targetRefs`.
-fn traffic_targets(key: &ObjectKey, object: &Value) -> Vec<PolicyTarget> {
+fn traffic_targets(key: &ObjectKey, object: &TrafficPolicy) -> Vec<PolicyTarget> {
     // A target specifies a kind and an API group, but only the kind is compared. If the group were
     // compared too, a typing error in it would detach the policy, and the route would lose its
     // access checks.
-    let targets = object["spec"]["targetRefs"].list().iter().filter_map(|target| {
-        let kind = Kind::ALL.iter().find(|kind| target["kind"] == kind.name())?;
+    let targets = object.spec.target_refs.iter().filter_map(|target| {
+        let kind = Kind::ALL.iter().find(|kind| target.has_kind(kind.name()))?;
         Some((
-            ObjectKey::new(*kind, &key.namespace, target["name"].text()),
-            target["sectionName"].text().to_owned(),
+            ObjectKey::new(*kind, &key.namespace, &target.name),
+            target.section_name.clone().unwrap_or_default(),
         ))
     });
     targets.collect()
@@ -198,25 +200,33 @@ fn plan_traffic_policy(
     isolation: &NamespaceIsolation,
     last_selections: &LastKnownServiceSelectors,
     key: &ObjectKey,
-    object: &Value,
+    object: &TrafficPolicy,
 ) -> TrafficPolicyPlan {
-    let has = |field: &str| !object["spec"][field].is_null();
-    let spec = &object["spec"];
+    let spec = &object.raw_spec;
     // An unknown field may be a restriction of any kind, so it must close TCP and UDP ports too.
-    let has_unknown_field = UnknownFields::of(key.kind, spec).anywhere().is_some();
+    let has_unknown_field = UnknownFields::in_object(key.kind, object).anywhere().is_some();
     let lists_addresses = policy::lists_addresses(spec) || has_unknown_field;
     let has_http_access_rule = policy::has_http_access_rule(spec);
     let targets = traffic_targets(key, object);
-    let mut policy = translate_traffic_spec(reader, isolation, spec);
-    if mesh::MESH_ONLY_FIELDS.into_iter().any(has) {
+    let translate_part = |part: &Value| {
+        let mut policy = translate_traffic_spec(reader, isolation, part);
+        policy.invalid = policy.invalid.or(object.check_types().err());
+        policy
+    };
+    let mut policy = translate_part(spec);
+    if object.spec.mesh_only_field().is_some() {
         policy.invalid = Some(
             "mutualTLS and authorization need a Service or Namespace as the policy's target".into(),
         );
     }
     TrafficPolicyPlan {
-        mesh: mesh::plan_policy_for_mesh(reader, last_selections, &targets, spec, &|half| {
-            translate_traffic_spec(reader, isolation, half)
-        }),
+        mesh: mesh::plan_policy_for_mesh(
+            reader,
+            last_selections,
+            &targets,
+            object,
+            &translate_part,
+        ),
         targets,
         policy: Arc::new(policy),
         is_access_rule: lists_addresses || has_http_access_rule,
@@ -250,47 +260,47 @@ fn translate_traffic_spec(
     policy
 }
 
-fn plan_backend_tls(reader: &Reader<'_>, key: &ObjectKey, object: &Value) -> BackendTlsPlan {
-    let targets_of = |policy: &Value| -> Vec<PolicyTarget> {
-        let references = policy["spec"]["targetRefs"].list().iter();
+fn plan_backend_tls(
+    reader: &Reader<'_>,
+    key: &ObjectKey,
+    object: BackendTlsPolicy,
+) -> BackendTlsPlan {
+    let targets_of = |policy: &BackendTlsPolicy| -> Vec<PolicyTarget> {
+        let references = policy.spec.target_refs.iter();
         references
             .filter_map(|reference| {
                 Some((
                     key.resolve_reference(reference, &[Kind::Service])?,
-                    reference["sectionName"].text().to_owned(),
+                    reference.section_name.clone().unwrap_or_default(),
                 ))
             })
             .collect()
     };
-    let spec = &object["spec"];
-    let validation = spec["validation"].clone();
     let (ca_pem, unresolved) =
-        load_ca_bundle(reader, key, &validation["caCertificateRefs"], "InvalidKind");
-    let unresolved = UnknownFields::of(key.kind, spec).anywhere().or(unresolved);
+        load_ca_bundle(reader, key, &object.spec.validation.ca_certificate_refs, "InvalidKind");
+    let unresolved = UnknownFields::in_object(key.kind, &object).anywhere().or(unresolved);
     let mut plan = BackendTlsPlan {
-        targets: targets_of(object),
-        validation,
+        targets: targets_of(&object),
+        validation: object.spec.validation,
         ca_pem,
         refused: None,
         unresolved,
     };
-    let all = reader.list(key.kind, &key.namespace);
+    let all: Vec<BackendTlsPolicy> = reader.list(key.kind, &key.namespace);
     let oldest = all
         .iter()
         .find(|other| targets_of(other).iter().any(|target| plan.targets.contains(target)));
-    plan.refused =
-        match (oldest.map(|oldest| ObjectKey::from_object(key.kind, oldest)), &plan.unresolved) {
-            (Some(oldest), _) if oldest != *key => Some(Problem::new(
-                "Conflicted",
-                format!("the older {oldest} has the same target, and takes precedence"),
-            )),
-            (_, Some(problem)) => {
-                plan.ca_pem.is_empty().then(|| problem.with_reason("NoValidCACertificate"))
-            }
-            (_, None) => {
-                plan.build_client_tls(None).err().map(|error| Problem::new("Invalid", error))
-            }
-        };
+    let oldest = oldest.map(|oldest| ObjectKey::from_metadata(key.kind, &oldest.metadata));
+    plan.refused = match (oldest, &plan.unresolved) {
+        (Some(oldest), _) if oldest != *key => Some(Problem::new(
+            "Conflicted",
+            format!("the older {oldest} has the same target, and takes precedence"),
+        )),
+        (_, Some(problem)) => {
+            plan.ca_pem.is_empty().then(|| problem.with_reason("NoValidCACertificate"))
+        }
+        (_, None) => plan.build_client_tls(None).err().map(|error| Problem::new("Invalid", error)),
+    };
     plan
 }
 

@@ -14,24 +14,28 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use serde_json::{Map, Value, json};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use skiff_api::conditions;
 use skiff_api::mesh::LAST_SELECTORS;
-use skiff_api::{conditions, meta};
 
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::{CachedObject, ObjectChanges, WatchedObjects};
+use crate::resources::policy::PolicyTargets;
+use crate::resources::service::{PortRef, ServiceSpec};
+use crate::resources::{Conditions, StringMap, decode};
 
 /// The kinds of policy that can find their pods through a Service.
 const POLICY_KINDS: [Kind; 3] =
     [Kind::TrafficPolicy, Kind::AuthorizationPolicy, Kind::RequestAuthentication];
 
 /// The pod selector of a Service, and the Service's target ports on the pods.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
 pub(crate) struct ServiceSelectorAndPorts {
-    pub(crate) selector: Map<String, Value>,
+    pub(crate) selector: StringMap,
     /// The `targetPort` of each port that has a name.
-    pub(super) ports: Map<String, Value>,
+    pub(super) ports: BTreeMap<String, PortRef>,
     /// The Service's `resourceVersion` at the time when the selector and ports were read. If two
     /// copies of them exist, the copy with the higher number is newer.
     revision: u64,
@@ -110,17 +114,17 @@ impl ServiceSelectorsOfPolicy {
         policy: &CachedObject,
         before: Option<&Self>,
     ) -> Self {
-        let object = policy.value();
-        let uid = meta::uid(&object).to_owned();
+        let object = policy.decode::<PolicyTargets>();
+        let uid = object.metadata.uid;
         let before = before.filter(|before| before.uid == uid);
         let stored = read_service_selectors_from_status(&policy.status());
 
         let mut selections = SelectionsByService::new();
-        for reference in target_references(&object["spec"]) {
-            if reference["kind"] != Kind::Service.name() {
+        for reference in object.spec.references() {
+            if !reference.has_kind(Kind::Service.name()) {
                 continue;
             }
-            let name = reference["name"].text();
+            let name = reference.name.as_str();
             let target = ObjectKey::new(Kind::Service, &key.namespace, name);
             let current = objects.get(&target).and_then(ServiceSelectorAndPorts::from_service);
             // An earlier selector of the Service may be both in memory and in the policy's status.
@@ -138,25 +142,15 @@ impl ServiceSelectorsOfPolicy {
 
 impl ServiceSelectorAndPorts {
     /// Reads the selector and the named ports of a Service. The selector may be empty.
-    pub(super) fn new(service: &Value) -> Self {
-        let spec = &service["spec"];
-        let mut ports = Map::new();
-        for port in spec["ports"].list() {
-            let name = port["name"].text();
-            if !name.is_empty() {
-                ports.insert(
-                    name.to_owned(),
-                    port.get("targetPort").unwrap_or(&port["port"]).clone(),
-                );
-            }
-        }
-        let selector = spec["selector"].as_object().cloned().unwrap_or_default();
-        Self { selector, ports, revision: 0 }
+    pub(super) fn new(service: ServiceSpec) -> Self {
+        let named = service.ports.iter().filter(|port| !port.name.is_empty());
+        let ports = named.map(|port| (port.name.clone(), port.pod_port())).collect();
+        Self { selector: service.selector, ports, revision: 0 }
     }
 
     /// Explains that a policy still uses this selector, although its Service no longer has it.
     pub(crate) fn describe_as_remembered(&self) -> String {
-        let pairs = self.selector.iter().map(|(key, value)| format!("{key}={}", value.text()));
+        let pairs = self.selector.iter().map(|(key, value)| format!("{key}={value}"));
         format!(
             "the policy still protects the pods with the labels {}, which the Service selected \
              last, until you delete the policy or change its targetRefs",
@@ -167,44 +161,29 @@ impl ServiceSelectorAndPorts {
     /// Reads the pod selector, the named ports and the `resourceVersion` of a Service. Returns
     /// `None` if the Service has no selector.
     fn from_service(service: &CachedObject) -> Option<Self> {
-        let mut selection = Self::new(&service.value());
+        let mut selection = Self::new(service.decode::<ServiceSpec>().spec);
         selection.revision = service.revision.parse().unwrap_or_default();
         (!selection.selector.is_empty()).then_some(selection)
     }
 
-    fn from_json(entry: &Value) -> Option<Self> {
-        // Reject an empty selector, because it would match all pods of the namespace.
-        let selector =
-            entry.get("selector")?.as_object().filter(|selector| !selector.is_empty())?;
-        Some(Self {
-            selector: selector.clone(),
-            ports: entry.get("ports")?.as_object()?.clone(),
-            revision: entry.get("revision")?.as_u64()?,
-        })
-    }
-
     fn to_json(&self) -> Value {
-        json!({"selector": self.selector, "ports": self.ports, "revision": self.revision})
+        let ports = self.ports.iter().map(|(name, port)| (name, port.to_json()));
+        let ports = Value::from_iter(ports);
+        json!({"selector": self.selector, "ports": ports, "revision": self.revision})
     }
-}
-
-/// Returns the entries of a policy's `targetRefs`, and the single `targetRef` of Istio's older
-/// manifests.
-pub(crate) fn target_references(spec: &Value) -> impl Iterator<Item = &Value> {
-    spec["targetRefs"].list().iter().chain(spec.get("targetRef"))
 }
 
 /// Reads the last known selectors and ports of Services from a policy's status.
 fn read_service_selectors_from_status(status: &Value) -> SelectionsByService {
-    let condition = conditions::find(conditions::of(status), LAST_SELECTORS);
-    let Some(message) = condition.and_then(|condition| condition.get("message")) else {
+    let status: Conditions = decode(status);
+    let Some(condition) = conditions::find(&status.conditions, LAST_SELECTORS) else {
         return SelectionsByService::new();
     };
-    let stored: Value = serde_json::from_str(message.text()).unwrap_or_default();
-    let selections = stored.entries().filter_map(|(service, entry)| {
-        Some((service.clone(), ServiceSelectorAndPorts::from_json(entry)?))
-    });
-    selections.collect()
+    let stored: Value = serde_json::from_str(&condition.message).unwrap_or_default();
+    let mut selections: SelectionsByService = decode(&stored);
+    // Reject an empty selector, because it would match all pods of the namespace.
+    selections.retain(|_, selection| !selection.selector.is_empty());
+    selections
 }
 
 /// Whether both maps contain the same Services with the same selectors and ports. The Services'

@@ -22,7 +22,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use skiff_api::meta;
 use skiff_gateway_dataplane::table::host_patterns;
 
 use super::cluster_hosts::ClusterHosts;
@@ -51,8 +50,7 @@ impl Accounts {
         }
         let is_sharing_allowed = objects.settings.flag("exclusive-hosts") == Some(false);
         let accounts = objects.list(Kind::Namespace, "").filter(|(_, namespace)| {
-            !is_sharing_allowed
-                && meta::label(&namespace.value(), skiff_api::account::LABEL).is_some()
+            !is_sharing_allowed && namespace.metadata().label(skiff_api::account::LABEL).is_some()
         });
         let names = accounts.map(|(key, _)| key.name.clone()).collect();
         std::mem::replace(&mut self.0, names) != self.0

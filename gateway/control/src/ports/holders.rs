@@ -17,7 +17,6 @@ use std::hash::BuildHasher as _;
 
 use foldhash::fast::RandomState;
 use skiff_api::gateway::{NAME, SLICE_MANAGED_BY};
-use skiff_api::meta;
 
 use crate::kind::ObjectKey;
 use crate::objects::WatchedObjects;
@@ -192,7 +191,7 @@ impl PortAndHostAssignments {
 fn read_record(objects: &WatchedObjects, service: &ObjectKey) -> BTreeSet<String> {
     let slices = objects.endpoint_slices_of(service);
     let own_slices =
-        slices.iter().filter(|slice| meta::label(slice, SLICE_MANAGED_BY) == Some(NAME));
-    let lists = own_slices.filter_map(|slice| meta::annotation(slice, HOLDS));
+        slices.iter().filter(|slice| slice.metadata.label(SLICE_MANAGED_BY) == Some(NAME));
+    let lists = own_slices.filter_map(|slice| slice.metadata.annotation(HOLDS));
     lists.flat_map(str::split_whitespace).map(str::to_owned).collect()
 }

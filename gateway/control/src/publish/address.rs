@@ -15,21 +15,26 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use skiff_api::gateway::{MANAGED_BY, NAME, NAMESPACE, SLICE_MANAGED_BY, short_hash};
-use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 use skiff_api::{messages, reasons};
 use skiff_gateway_dataplane::table::Port;
 
-use super::{GatewayPod, PlannedWrite, WritePlanner, node_of};
+use super::{GatewayPod, PlannedWrite, WritePlanner};
 use crate::isolation::audience::{
     Audience, GATEWAY_RANGES_ANNOTATION, SOURCE_RANGES_ANNOTATION, allowed_source_ranges,
     requested_source_ranges,
 };
-use crate::json::{Json as _, has_desired_fields};
+use crate::json::has_desired_fields;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::{SERVICE_LABEL, WatchedObjects};
 use crate::ports::{BALANCED, HOLDS, PortUnavailable, RESTRICTED, port_name, transport_protocol};
 use crate::problem::Problem;
+use crate::resources::gateway::Frontend;
+use crate::resources::node::Pod;
+use crate::resources::service::{
+    BalancerAddress, EndpointSlice, Service, ServicePort, ServiceSpec, ServiceStatus, SlicePort,
+};
+use crate::resources::{Metadata, decode};
 use crate::translation::{FrontendPortGroup, UNAVAILABLE, key_of_exposing_service};
 
 /// The annotation that contains a hash of the applied object. If a field is no longer desired, the
@@ -88,7 +93,7 @@ impl Reachability {
                 ),
             );
         };
-        let service = stored.value();
+        let service: Service = stored.decode();
         if !is_managed_by_gateway(&service) {
             return pending(
                 "AddressNotAssigned",
@@ -101,27 +106,25 @@ impl Reachability {
         let mut reach =
             pending("Pending", "waiting for a gateway pod to listen on the ports".to_owned());
         reach.balancer = load_balancer_addresses(objects, &key);
-        let cluster_ip = service["spec"]["clusterIP"].text();
+        let cluster_ip = service.spec.cluster_ip.as_str();
         reach.cluster.push(cluster_ip.to_owned());
         let mut unavailable: BTreeMap<(u16, String), Vec<&str>> = BTreeMap::new();
         for pod in pods {
             let first = pod.addresses.first().map(|address| slice_key(&key, pod, *address));
-            let Some(slice) = first.and_then(|first| Some(objects.get(&first)?.value())) else {
-                continue;
-            };
+            let Some(slice) = first.and_then(|first| objects.get(&first)) else { continue };
+            let slice: EndpointSlice = decode(&slice.value());
             reach.has_pods = true;
-            let has_port = |ports: &Value, port: &Port| {
-                ports.list().iter().any(|entry| entry["name"] == port_name(port))
-            };
             let serves_all_ports = frontend.ports.iter().all(|port| {
-                has_port(&slice["ports"], port) && has_port(&service["spec"]["ports"], port)
+                let name = port_name(port);
+                slice.ports.iter().any(|entry| entry.name == name)
+                    && service.spec.ports.iter().any(|entry| entry.name == name)
             });
             if !serves_all_ports {
                 continue;
             }
             reach.pending = None;
             let reason = |port: &Port| {
-                meta::annotation(&slice, &format!("{UNAVAILABLE}{}", port_name(port)))
+                slice.metadata.annotation(&format!("{UNAVAILABLE}{}", port_name(port)))
             };
             let reasons = Vec::from_iter(
                 frontend
@@ -154,10 +157,9 @@ impl Reachability {
                 );
                 continue;
             }
-            let port = service["spec"]["ports"].list().iter().find(|port| port["port"] == number);
-            let node_port = port
-                .and_then(|port| port.get("nodePort"))
-                .map(|port| format!(" or node port {port}"));
+            let port = service.spec.ports.iter().find(|port| port.port == number);
+            let node_port =
+                port.and_then(|port| port.node_port).map(|port| format!(" or node port {port}"));
             let node_port = node_port.unwrap_or_default();
             let cluster_address = cluster_ip
                 .parse()
@@ -182,13 +184,11 @@ pub(crate) fn explain_lost_clients(
 ) -> Option<Problem> {
     let Audience::ClusterAnd(ranges) = frontend.audience(objects) else { return None };
     let service = key_of_exposing_service(&frontend.key);
-    let serves_everyone = |slice: &Value| {
-        let is_open = |port: &Value| {
-            let name = port.get("name").map_or("", Value::text);
-            meta::annotation(slice, &format!("{UNAVAILABLE}{name}")) != Some(RESTRICTED)
+    let serves_everyone = |slice: &EndpointSlice| {
+        let is_open = |port: &SlicePort| {
+            slice.metadata.annotation(&format!("{UNAVAILABLE}{}", port.name)) != Some(RESTRICTED)
         };
-        meta::label(slice, SLICE_MANAGED_BY) == Some(NAME)
-            && slice.get("ports").is_some_and(|ports| ports.list().iter().any(is_open))
+        is_slice_of_gateway(slice) && slice.ports.iter().any(is_open)
     };
     objects.endpoint_slices_of(&service).iter().any(serves_everyone).then(|| {
         let message = if ranges.is_empty() {
@@ -218,13 +218,13 @@ pub(crate) fn explain_port_in_use(
     port: &Port,
 ) -> PortUnavailable {
     let is_here =
-        |entry: &Value| entry["ip"].text().parse().is_ok_and(|ip| addresses.contains(&ip));
-    let is_same = |entry: &Value| {
-        entry["port"] == port.number && entry["protocol"] == transport_protocol(port)
+        |entry: &BalancerAddress| entry.ip.parse().is_ok_and(|ip| addresses.contains(&ip));
+    let is_same = |entry: &ServicePort| {
+        entry.port == port.number && entry.protocol() == transport_protocol(port)
     };
     let balancer = objects.list(Kind::Service, "").find(|(_, service)| {
-        service.status()["loadBalancer"]["ingress"].list().iter().any(is_here)
-            && service.value()["spec"]["ports"].list().iter().any(is_same)
+        service.decode_status::<ServiceStatus>().load_balancer.ingress.iter().any(is_here)
+            && service.decode::<ServiceSpec>().spec.ports.iter().any(is_same)
     });
     match balancer {
         Some((service, _)) => PortUnavailable::HeldByBalancer(service.clone()),
@@ -238,7 +238,7 @@ impl WritePlanner<'_> {
     /// gateway manages are deleted.
     pub(super) fn plan_service_and_slices(&self, frontend: &ObjectKey) -> Vec<PlannedWrite> {
         let key = key_of_exposing_service(frontend);
-        let service = self.objects.get(&key).map(|service| service.value());
+        let service = self.objects.get(&key).map(|service| service.decode::<ServiceSpec>());
         if service.as_ref().is_some_and(|service| !is_managed_by_gateway(service)) {
             return self.plan_ownership_record_deletions(&key);
         }
@@ -266,17 +266,16 @@ impl WritePlanner<'_> {
             }));
             live.extend(self.slices_of_pods_being_replaced(&key));
             let slices = self.objects.endpoint_slices_of(&key);
-            let managed_slices =
-                slices.iter().filter(|slice| meta::label(slice, SLICE_MANAGED_BY) == Some(NAME));
-            let keys =
-                managed_slices.map(|slice| ObjectKey::from_object(Kind::EndpointSlice, slice));
+            let managed_slices = slices.iter().filter(|slice| is_slice_of_gateway(slice));
+            let keys = managed_slices
+                .map(|slice| ObjectKey::from_metadata(Kind::EndpointSlice, &slice.metadata));
             writes.extend(keys.filter(|slice| !live.contains(slice)).map(PlannedWrite::Delete));
         }
         let Some(service) = service else { return writes };
         writes.extend(self.own_pod.addresses.iter().filter_map(|&address| {
             self.plan_apply_if_changed(
                 slice_key(&key, self.own_pod, address),
-                self.desired_endpoint_slice(frontend, &service, address),
+                self.desired_endpoint_slice(frontend, &service.metadata, address),
             )
         }));
         writes
@@ -286,10 +285,10 @@ impl WritePlanner<'_> {
     /// in their Service. That Service must outlive the last Ingress, because a new Service would
     /// publish the next Ingress to all clients.
     fn must_keep_ingress_service(&self, frontend: &ObjectKey) -> bool {
-        let service = self.objects.value(&key_of_exposing_service(frontend));
+        let service: Service = self.objects.decode(&key_of_exposing_service(frontend));
         frontend.kind != Kind::Gateway
             && allowed_source_ranges(&service).is_some()
-            && requested_source_ranges(&self.objects.value(frontend)).is_none()
+            && requested_source_ranges(&self.objects.decode(frontend)).is_none()
     }
 
     /// Returns the EndpointSlices of terminating gateway pods that are still needed. A node port
@@ -306,8 +305,8 @@ impl WritePlanner<'_> {
             return slices;
         }
         for (key, stored) in self.objects.list(Kind::Pod, "") {
-            let pod = stored.value();
-            if meta::is_deleting(&pod) && nodes.contains(node_of(&pod)) {
+            let pod: Pod = stored.decode();
+            if pod.metadata.is_deleting() && nodes.contains(pod.spec.node_name.as_str()) {
                 slices.extend(slice_keys(service, &key.name));
             }
         }
@@ -324,17 +323,19 @@ impl WritePlanner<'_> {
         let mut slices = self.objects.endpoint_slices_of(service);
         slices.retain(|slice| {
             self.is_leader()
-                && meta::label(slice, SLICE_MANAGED_BY) == Some(NAME)
-                && meta::annotation(slice, HOLDS).is_some_and(|record| !record.is_empty())
+                && is_slice_of_gateway(slice)
+                && slice.metadata.annotation(HOLDS).is_some_and(|record| !record.is_empty())
         });
         slices
             .iter()
-            .map(|slice| PlannedWrite::Delete(ObjectKey::from_object(Kind::EndpointSlice, slice)))
+            .map(|slice| {
+                PlannedWrite::Delete(ObjectKey::from_metadata(Kind::EndpointSlice, &slice.metadata))
+            })
             .collect()
     }
 
     fn desired_service(&self, frontend: &FrontendPortGroup) -> Value {
-        let object = self.objects.value(&frontend.key);
+        let object: Frontend = self.objects.decode(&frontend.key);
         let ports = frontend.ports.iter().map(|port| json!({"name": port_name(port), "protocol": transport_protocol(port), "port": port.number}));
         let service_type = frontend.service_type(self.objects);
         let mut service = json!({"spec": {
@@ -346,27 +347,21 @@ impl WritePlanner<'_> {
             // need.
             service.put(&["spec", "externalTrafficPolicy"], json!("Local"));
         }
-        for field in ["labels", "annotations"] {
-            service.put(
-                &["metadata", field],
-                object["spec"]["infrastructure"].get(field).cloned().unwrap_or(json!({})),
-            );
-        }
+        let mut annotations = object.spec.infrastructure.annotations.clone();
         if let Some(ranges) = requested_source_ranges(&object) {
-            let annotations = service.pointer_mut("/metadata/annotations");
-            if let Some(annotations) = annotations.and_then(Value::as_object_mut) {
-                annotations.remove(SOURCE_RANGES_ANNOTATION);
-            }
+            annotations.remove(SOURCE_RANGES_ANNOTATION);
             let name = match service_type.as_str() {
                 "LoadBalancer" => SOURCE_RANGES_ANNOTATION,
                 _ => GATEWAY_RANGES_ANNOTATION,
             };
-            service.put(&["metadata", "annotations", name], json!(ranges));
+            annotations.insert(name.to_owned(), ranges.to_owned());
         }
+        service.put(&["metadata", "annotations"], json!(annotations));
+        service.put(&["metadata", "labels"], json!(object.spec.infrastructure.labels));
         service.put(&["metadata", "labels", MANAGED_BY], json!(NAME));
         let mut owner = self.own_pod.owner.clone();
         if frontend.key.kind == Kind::Gateway {
-            owner = owner_reference(Kind::Gateway, &object);
+            owner = owner_reference(Kind::Gateway, &object.metadata);
             if frontend.key.name.len() <= 63 {
                 service.put(
                     &["metadata", "labels", "gateway.networking.k8s.io/gateway-name"],
@@ -383,7 +378,7 @@ impl WritePlanner<'_> {
     fn desired_endpoint_slice(
         &self,
         frontend: &ObjectKey,
-        service: &Value,
+        service: &Metadata,
         address: IpAddr,
     ) -> Value {
         let bound = self.bound.iter().filter(|bound| bound.frontend == *frontend);
@@ -402,7 +397,7 @@ impl WritePlanner<'_> {
             reasons.chain([(HOLDS.to_owned(), ownership_record.unwrap_or_default())]).collect();
         json!({
             "metadata": {
-                "labels": {SERVICE_LABEL: meta::name(service), SLICE_MANAGED_BY: NAME},
+                "labels": {SERVICE_LABEL: service.name, SLICE_MANAGED_BY: NAME},
                 "annotations": annotations,
                 "ownerReferences": [owner_reference(Kind::Service, service)],
             },
@@ -434,13 +429,17 @@ impl WritePlanner<'_> {
 }
 
 fn load_balancer_addresses(objects: &WatchedObjects, service: &ObjectKey) -> Vec<String> {
-    let status = objects.get(service).map(|service| service.status()).unwrap_or_default();
-    let entries = status["loadBalancer"]["ingress"].list().iter();
-    entries.filter_map(|entry| entry["ip"].as_str()).take(3).map(str::to_owned).collect()
+    let Some(service) = objects.get(service) else { return Vec::new() };
+    let entries = service.decode_status::<ServiceStatus>().load_balancer.ingress;
+    entries.into_iter().map(|entry| entry.ip).filter(|ip| !ip.is_empty()).take(3).collect()
 }
 
-fn is_managed_by_gateway(service: &Value) -> bool {
-    meta::label(service, MANAGED_BY) == Some(NAME)
+fn is_managed_by_gateway(service: &Service) -> bool {
+    service.metadata.label(MANAGED_BY) == Some(NAME)
+}
+
+fn is_slice_of_gateway(slice: &EndpointSlice) -> bool {
+    slice.metadata.label(SLICE_MANAGED_BY) == Some(NAME)
 }
 
 /// Returns whether the gateway pod `pod_name` still has an EndpointSlice in the Service of any
@@ -476,9 +475,9 @@ fn slice_key_of_family(service: &ObjectKey, pod_name: &str, is_ipv4: bool) -> Ob
     )
 }
 
-fn owner_reference(kind: Kind, owner: &Value) -> Value {
+fn owner_reference(kind: Kind, owner: &Metadata) -> Value {
     json!({
         "apiVersion": kind.api_version(), "kind": kind.name(),
-        "name": meta::name(owner), "uid": meta::uid(owner), "controller": true,
+        "name": owner.name, "uid": owner.uid, "controller": true,
     })
 }

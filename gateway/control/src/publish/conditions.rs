@@ -6,7 +6,10 @@ use skiff_api::mesh::LAST_SELECTORS;
 
 use crate::json::Json as _;
 use crate::kind::ObjectKey;
+use crate::objects::CachedObject;
 use crate::problem::Problem;
+use crate::resources::Metadata;
+use crate::resources::route::RawParents;
 
 pub(crate) struct Condition {
     /// The condition's `type`, such as `Accepted`.
@@ -50,13 +53,19 @@ impl Condition {
 #[derive(Clone, Copy)]
 pub(crate) struct ObjectForStatusUpdate<'a> {
     pub(crate) key: &'a ObjectKey,
-    pub(crate) object: &'a Value,
+    pub(crate) stored: &'a CachedObject,
+    pub(crate) metadata: &'a Metadata,
     /// The status that the object has now.
     pub(crate) observed: &'a Value,
     pub(crate) now: &'a str,
 }
 
 impl ObjectForStatusUpdate<'_> {
+    /// Returns the entries of a route's `parentRefs` exactly as they are written.
+    pub(crate) fn parent_references(self) -> Vec<Value> {
+        self.stored.decode::<RawParents>().spec.parent_refs
+    }
+
     /// Returns the list that replaces the `conditions` of `observed`.
     ///
     /// A condition keeps its `lastTransitionTime` as long as its status does not change. The
@@ -77,7 +86,7 @@ impl ObjectForStatusUpdate<'_> {
         json!({
             "type": condition.name, "status": conditions::status(condition.is_true),
             "reason": condition.reason, "message": condition.message,
-            "observedGeneration": self.object["metadata"]["generation"], "lastTransitionTime": self.now,
+            "observedGeneration": self.metadata.generation, "lastTransitionTime": self.now,
         })
     }
 }

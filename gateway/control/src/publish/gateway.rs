@@ -12,6 +12,7 @@ use crate::gateway_api::listener::Listener;
 use crate::json::Json as _;
 use crate::kind::ObjectKey;
 use crate::problem::Problem;
+use crate::resources::gateway::ListenerSetSpec;
 
 impl WritePlanner<'_> {
     pub(super) fn gateway_status(
@@ -69,7 +70,8 @@ impl WritePlanner<'_> {
     }
 
     pub(super) fn listener_set_status(&self, subject: ObjectForStatusUpdate<'_>) -> Option<Value> {
-        let parent = parent_gateway_of(subject.key, subject.object)?;
+        let listener_set = subject.stored.decode::<ListenerSetSpec>();
+        let parent = parent_gateway_of(subject.key, &listener_set.spec)?;
         let gateway = self.model.gateway_api.gateways.get(&parent)?;
         let listeners = self.listeners_with_route_counts(&parent, gateway, subject.key);
         let refused = if listeners.is_empty() {

@@ -15,7 +15,6 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::ObjectReference;
 use serde_json::{Value, json};
 use skiff_api::gateway::{HOST_PORTS, NAME, short_hash};
-use skiff_api::meta;
 use skiff_client::Event;
 use skiff_client::Severity::Warning;
 
@@ -26,6 +25,7 @@ use crate::kind::{Kind, ObjectKey};
 use crate::model::{GatewayModel, HostPorts};
 use crate::objects::{CachedObject, WatchedObjects};
 use crate::problem::Problem;
+use crate::resources::node::{Pod, PodStatus};
 use crate::translation::FrontendPortGroup;
 
 /// The maximum number of Events that are written for one object at a time.
@@ -59,17 +59,18 @@ pub(super) fn ready_pods(objects: &WatchedObjects) -> Vec<GatewayPod> {
     let mut objects_by_age = Vec::from_iter(objects.list(Kind::Pod, ""));
     objects_by_age.sort_by_key(|(_, object)| object.created);
     let pods = objects_by_age.into_iter().filter_map(|(key, object)| {
-        let pod = object.value();
-        let status = object.status();
-        let is_ready = skiff_api::conditions::is_true(status["conditions"].list(), "Ready");
-        let addresses =
-            status["hostIPs"].list().iter().filter_map(|entry| entry["ip"].text().parse().ok());
-        let addresses: Vec<IpAddr> = addresses.collect();
-        (is_ready && !addresses.is_empty() && !meta::is_deleting(&pod)).then_some(GatewayPod {
+        let pod: Pod = object.decode();
+        let status: PodStatus = object.decode_status();
+        let addresses: Vec<IpAddr> =
+            status.host_ips.iter().filter_map(|entry| entry.ip.parse().ok()).collect();
+        if !status.is_ready() || addresses.is_empty() || pod.metadata.is_deleting() {
+            return None;
+        }
+        Some(GatewayPod {
             name: key.name.to_string(),
             addresses,
-            node: node_of(&pod).to_owned(),
-            owner: pod["metadata"]["ownerReferences"][0].clone(),
+            node: pod.spec.node_name,
+            owner: pod.metadata.owner_references.into_iter().next().unwrap_or_default(),
         })
     });
     pods.collect()
@@ -79,14 +80,9 @@ pub(super) fn ready_pods(objects: &WatchedObjects) -> Vec<GatewayPod> {
 /// if that pod does not exist.
 pub(super) fn host_ports_of(objects: &WatchedObjects, name: &str) -> Option<HostPorts> {
     let pod = objects.get(&ObjectKey::new(Kind::Pod, skiff_api::gateway::NAMESPACE, name))?;
-    let pod = pod.value();
-    let annotation = pod["metadata"]["annotations"][HOST_PORTS].text();
+    let metadata = pod.metadata();
+    let annotation = metadata.annotation(HOST_PORTS).unwrap_or_default();
     Some(serde_json::from_str(annotation).unwrap_or_default())
-}
-
-/// Returns the name of a pod's node. The name is empty until the pod is scheduled.
-pub(super) fn node_of(pod: &Value) -> &str {
-    pod["spec"]["nodeName"].text()
 }
 
 /// Decides which Services, EndpointSlices, statuses and Events this gateway pod must write to the
@@ -112,10 +108,10 @@ impl WritePlanner<'_> {
         let Some(stored) = self.objects.get(key).filter(|_| self.is_leader()) else {
             return writes;
         };
-        let object = stored.value();
+        let metadata = &stored.metadata();
         let observed = stored.status();
         let subject =
-            ObjectForStatusUpdate { key, object: &object, observed: &observed, now: &self.now };
+            ObjectForStatusUpdate { key, stored, metadata, observed: &observed, now: &self.now };
         let mut warnings = self.model.warnings.get(key).cloned().unwrap_or_default();
         let desired = match key.kind {
             Kind::Ingress => self.ingress_status(key, &mut warnings),
@@ -134,7 +130,7 @@ impl WritePlanner<'_> {
             _ => self.route_status(subject),
         };
         writes.extend(plan_status_write(key, stored, desired));
-        writes.extend(plan_warning_events(NAME, key, &object, &warnings, &self.now));
+        writes.extend(plan_warning_events(NAME, subject, &warnings));
         writes
     }
 
@@ -176,19 +172,23 @@ pub(super) fn plan_status_write(
 /// Returns the writes that create one Event for each warning about an object.
 pub(super) fn plan_warning_events(
     component: &'static str,
-    key: &ObjectKey,
-    object: &Value,
+    subject: ObjectForStatusUpdate<'_>,
     warnings: &[Problem],
-    now: &str,
 ) -> Vec<PlannedWrite> {
+    if warnings.is_empty() {
+        return Vec::new();
+    }
+    let ObjectForStatusUpdate { key, stored, metadata, now, .. } = subject;
+    // The Event's name depends on all fields of the metadata, so an edited object gets new Events.
+    let raw_metadata = stored.value()["metadata"].to_string();
     let event = |warning: &Problem| {
-        let hash = short_hash(&format!("{}{}", object["metadata"], warning.message));
+        let hash = short_hash(&format!("{raw_metadata}{}", warning.message));
         let regarding = ObjectReference {
             api_version: Some(key.kind.api_version()),
             kind: Some(key.kind.name().into()),
             namespace: Some(key.namespace.to_string()),
             name: Some(key.name.to_string()),
-            uid: Some(meta::uid(object).into()),
+            uid: Some(metadata.uid.clone()),
             ..ObjectReference::default()
         };
         let reason = warning.reason.into();

@@ -12,22 +12,25 @@ use super::conditions::{Condition, ObjectForStatusUpdate};
 use crate::gateway_api::listener::is_stream_protocol;
 use crate::gateway_api::route::RouteRules;
 use crate::json::Json as _;
-
-use crate::objects::WatchedObjects;
-use crate::policies::{TrafficPolicyPlan, has_listener_or_rule};
+use crate::objects::{CachedObject, WatchedObjects};
+use crate::policies::TrafficPolicyPlan;
 use crate::problem::Problem;
+use crate::resources::policy::TargetSpec;
+use crate::resources::{Conditions, decode};
 
 /// The maximum number of ancestors that the Gateway API allows in a policy's status.
 const MAX_ANCESTORS: usize = 16;
 
 impl WritePlanner<'_> {
     pub(super) fn route_status(&self, subject: ObjectForStatusUpdate<'_>) -> Option<Value> {
-        let desired = self.model.gateway_api.routes.get(subject.key)?.iter().map(|parent| {
+        let parents = self.model.gateway_api.routes.get(subject.key)?;
+        let references = subject.parent_references();
+        let desired = parents.iter().map(|parent| {
             let routes = &self.model.gateway_api;
             let refused_hosts = &self.model.refused_hosts;
             let host_conflict = routes.refusal_of_all_hosts(refused_hosts, subject.key, parent);
             let list = route_conditions(parent.refused.as_ref().or(host_conflict), &parent.rules);
-            (subject.object["spec"]["parentRefs"][parent.index].clone(), list)
+            (references.get(parent.index).cloned().unwrap_or_default(), list)
         });
         Some(
             json!({"parents": merge_status_entries(CONTROLLER, subject, "parents", "parentRef", desired.collect())}),
@@ -75,14 +78,13 @@ pub(crate) fn route_conditions(refused: Option<&Problem>, rules: &RouteRules) ->
 /// Only one of them may write the status. They can disagree, because only the gateway reads
 /// Secrets, and they would then overwrite each other forever.
 pub(crate) fn mesh_writes_status(objects: &WatchedObjects, plan: &TrafficPolicyPlan) -> bool {
-    let has_only_services = |route: Value| {
-        let parents = route["spec"]["parentRefs"].list();
-        !parents.is_empty() && parents.iter().all(|parent| parent["kind"] == "Service")
+    let has_only_services = |route: &CachedObject| {
+        let parents = route.decode::<TargetSpec>().spec.parent_refs;
+        !parents.is_empty() && parents.iter().all(|parent| parent.has_kind("Service"))
     };
     let mut targets = plan.targets.iter().map(|(key, _)| objects.get(key));
     plan.mesh.is_some()
-        || (targets.len() > 0
-            && targets.all(|target| target.is_some_and(|route| has_only_services(route.value()))))
+        || (targets.len() > 0 && targets.all(|target| target.is_some_and(has_only_services)))
 }
 
 /// Returns the desired status of a TrafficPolicy. `last_selectors` is JSON text with the last known
@@ -110,11 +112,12 @@ pub(crate) fn istio_policy_status(
     subject: ObjectForStatusUpdate<'_>,
     last_selectors: Option<String>,
 ) -> Option<Value> {
-    let mut all = conditions::of(subject.observed).to_vec();
-    let stored = conditions::find(&all, LAST_SELECTORS).and_then(|stored| stored.get("message"));
-    if stored.map(Value::text) == last_selectors.as_deref() {
+    let observed: Conditions = decode(subject.observed);
+    let stored = conditions::find(&observed.conditions, LAST_SELECTORS);
+    if stored.map(|stored| &stored.message) == last_selectors.as_ref() {
         return None;
     }
+    let mut all = conditions::of(subject.observed).to_vec();
     match last_selectors {
         Some(data) => {
             conditions::set(&mut all, subject.to_json(Condition::with_data(LAST_SELECTORS, data)))
@@ -127,11 +130,12 @@ pub(crate) fn istio_policy_status(
 /// Returns the problem of a TrafficPolicy whose targets can be reached without a proxy of Skiff. A
 /// controller reports this problem in the condition [`ENFORCED`].
 fn gap_in_enforcement(status: &Value) -> Option<Problem> {
-    let enforced = conditions::find(conditions::of(status), ENFORCED)?;
-    let reported = enforced.get("reason")?.text();
+    let status: Conditions = decode(status);
+    let enforced = conditions::find(&status.conditions, ENFORCED)?;
+    let reported = enforced.reason.as_str();
     let mut reasons = [NOT_IN_MESH, UNPROTECTED_POD, NOT_SERVED].into_iter();
     let reason = reasons.find(|reason| *reason == reported)?;
-    Some(Problem::new(reason, enforced.get("message")?.text()))
+    Some(Problem::new(reason, enforced.message.as_str()))
 }
 
 fn traffic_policy_problem(objects: &WatchedObjects, plan: &TrafficPolicyPlan) -> Option<Problem> {
@@ -139,10 +143,10 @@ fn traffic_policy_problem(objects: &WatchedObjects, plan: &TrafficPolicyPlan) ->
         let Some(object) = objects.get(target) else {
             return Some(format!("{target} {DOES_NOT_EXIST}"));
         };
-        let object = object.value();
-        for listener in object["spec"]["listeners"].list() {
-            let name = listener["name"].text();
-            let protocol = listener["protocol"].text();
+        let spec = object.decode::<TargetSpec>().spec;
+        for listener in &spec.listeners {
+            let name = listener.name.as_str();
+            let protocol = listener.protocol.as_str();
             if !is_stream_protocol(protocol) {
                 continue;
             }
@@ -164,7 +168,7 @@ fn traffic_policy_problem(objects: &WatchedObjects, plan: &TrafficPolicyPlan) ->
         } else {
             ""
         };
-        (!has_listener_or_rule(&object, section))
+        (!spec.has_section(section))
             .then(|| format!("{target} has no listener or rule {section}{effect}"))
     });
     let invalid = plan.policy.invalid.clone().map(|error| Problem::new("Invalid", error));

@@ -16,14 +16,13 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde_json::Value;
 use skiff_api::gateway::{NAME, NAMESPACE, NGINX_DEFAULTS};
-use skiff_api::meta;
 use skiff_gateway_dataplane::table::parse_range;
 
 use self::keys::Form;
 pub(crate) use self::keys::can_reject_requests;
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::problem::{Effect, Problem};
+use crate::resources::{Entries, Metadata, decode_and_check, fail_on_wrong_type};
 
 /// Selects whether an Ingress gets the defaults of Skiff or those of ingress-nginx, where the two
 /// differ.
@@ -56,10 +55,16 @@ impl Settings {
     /// Namespace object `kube-system`. Pass `null` for an object that does not exist.
     pub(crate) fn new(config_map: &Value, namespace: &Value) -> Self {
         let has_nginx_defaults_annotation =
-            meta::annotation(namespace, NGINX_DEFAULTS) == Some("true");
+            Metadata::of(namespace).annotation(NGINX_DEFAULTS) == Some("true");
         let mut settings = Self { has_nginx_defaults_annotation, ..Self::default() };
-        for (name, value) in config_map["data"].entries() {
-            settings.add_or_warn(name, value.text().trim());
+        let (entries, wrong_types) = decode_and_check::<Entries>(config_map, "");
+        if let Err(error) = fail_on_wrong_type(&wrong_types) {
+            settings.rejection_reason = Some(format!("{}: {error}", Self::key()));
+            let error = error.followed_by("all Ingresses answer 503");
+            settings.warnings.push(Problem::causing_rejected_requests("InvalidSetting", error));
+        }
+        for (name, value) in &entries.data {
+            settings.add_or_warn(name, value.trim());
         }
         let (edge, problem) = settings.front_proxy_settings();
         // The settings may say that a proxy in front of the gateway sends the client's address in a

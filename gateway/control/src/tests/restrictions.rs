@@ -98,6 +98,8 @@ fn a_field_that_skiff_cannot_enforce_closes_its_part() {
         (Kind::Gateway, "/listeners/0", json!({"tls": {"mode": "Mutual"}}), ONE),
         (Kind::Gateway, "/listeners/0", json!({"tls": {"options": {"a.io/mode": "MUTUAL"}}}), ONE),
         (Kind::Gateway, "/listeners/2", json!({"filters": {}}), "tcp"),
+        (Kind::Gateway, "/listeners/0", json!({"allowedRoutes": "Same"}), ONE),
+        (Kind::Gateway, "/listeners/0", json!({"allowedRoutes": null}), ""),
         (Kind::ListenerSet, "", json!({"new": 1}), "set"),
         (Kind::ListenerSet, "/listeners/0", json!({"filters": {}}), "set"),
         (Kind::HttpRoute, "", json!({"new": 1}), HTTP),
@@ -108,6 +110,9 @@ fn a_field_that_skiff_cannot_enforce_closes_its_part() {
         (Kind::HttpRoute, "/rules/1/matches/0/path", json!({"type": "Glob"}), "plain"),
         (Kind::HttpRoute, "/rules/1/backendRefs/0", json!({"new": 1}), "plain"),
         (Kind::HttpRoute, "/rules/0/filters/0/requestHeaderModifier", json!({"new": 1}), "admin"),
+        (Kind::HttpRoute, "", json!({"hostnames": "one.test"}), HTTP),
+        (Kind::HttpRoute, "/rules/1", json!({"filters": "ExternalAuth"}), "plain"),
+        (Kind::HttpRoute, "/rules/1", json!({"filters": null}), ""),
         (Kind::TcpRoute, "", json!({"new": 1}), "tcp"),
         (Kind::TcpRoute, "/rules/0", json!({"filters": []}), "tcp"),
         (Kind::ReferenceGrant, "", json!({"new": 1}), "far"),
@@ -148,6 +153,21 @@ fn a_field_that_skiff_cannot_enforce_closes_its_part() {
             );
             assert_eq!(has_event, !expected.is_empty(), "{case}");
         }
+    }
+}
+
+#[test]
+fn an_ingress_that_cannot_be_decoded_rejects_its_requests() {
+    for (allowlist, is_closed) in [(json!(["10.0.0.0/8"]), true), (Value::Null, false)] {
+        let mut ingress = crate::ingress::tests::ingress_from_words(0, "shop.x/");
+        ingress["metadata"]["annotations"]["nginx.ingress.kubernetes.io/allowlist-source-range"] =
+            allowlist;
+        let mut cluster = Cluster::new();
+        cluster.put(Kind::Ingress, "a/i", &ingress.to_string());
+        let outcome = simulate_request(&cluster.node_table(), "http://shop.x/");
+        assert_eq!(outcome == RequestOutcome::Status(503), is_closed, "{ingress}");
+        let writes = format!("{:?}", cluster.planned_writes(Kind::Ingress, "a/i"));
+        assert_eq!(writes.contains("source-range cannot be a list"), is_closed, "{writes}");
     }
 }
 

@@ -16,6 +16,8 @@ use crate::memo::Reader;
 use crate::objects::WatchedObjects;
 use crate::policies::Policies;
 use crate::problem::Problem;
+use crate::resources::gateway::Frontend;
+use crate::resources::service::Service;
 use crate::services::Services;
 use crate::settings::Settings;
 
@@ -92,11 +94,11 @@ impl FrontendPortGroup {
     pub(crate) fn audience(&self, objects: &WatchedObjects) -> Audience {
         // A Gateway passes its annotations on to its Service. Read them at their origin too,
         // because the Service may not exist yet, or the API server may have refused them.
-        let frontend = objects.value(&self.key);
-        let service = objects.value(&key_of_exposing_service(&self.key));
+        let frontend: Frontend = objects.decode(&self.key);
+        let service: Service = objects.decode(&key_of_exposing_service(&self.key));
         let ranges =
             allowed_source_ranges(&service).or_else(|| source_ranges_of_frontend(&frontend));
-        let is_published = service_type(&frontend) != "ClusterIP" || !self.addresses.is_empty();
+        let is_published = self.service_type(objects) != "ClusterIP" || !self.addresses.is_empty();
         match ranges {
             _ if !is_published => Audience::ClusterAnd(Vec::new()),
             Some(ranges) => Audience::ClusterAnd(ranges),

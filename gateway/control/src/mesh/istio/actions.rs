@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use http::{HeaderValue, StatusCode};
+use http::{HeaderName, HeaderValue, StatusCode};
 use serde_json::{Value, json};
 use skiff_gateway_dataplane::table::{
     ConfigResult, Cors, Filter, HeaderEdits, PathRewrite, Policy, Retry, Template, invalid,
@@ -13,7 +13,11 @@ use super::fields::{
     WarningCollector, compile_policy_spec, duration_as_millis_text, parse_duration, positive_number,
 };
 use super::matches::parse_header_name;
-use crate::json::Json as _;
+use crate::resources::istio::virtual_service::{
+    CorsPolicy, Destination, Fault, HeaderChanges, HeaderOperations, Redirect, Retries,
+    RoutingRule, StringMatch,
+};
+use crate::resources::{StringMap, quoted};
 
 /// The names of gRPC's status codes. The position of a name, counted from 0, is its code.
 const GRPC_STATUSES: &str = "OK CANCELLED UNKNOWN INVALID_ARGUMENT DEADLINE_EXCEEDED NOT_FOUND \
@@ -21,18 +25,22 @@ const GRPC_STATUSES: &str = "OK CANCELLED UNKNOWN INVALID_ARGUMENT DEADLINE_EXCE
     UNIMPLEMENTED INTERNAL UNAVAILABLE DATA_LOSS UNAUTHENTICATED";
 
 /// Builds the filters for one HTTP rule of a VirtualService: header changes, CORS, redirects and
-/// rewrites. The filters are built for `matched`, which is one entry of the rule's `match` list.
-/// The result omits the `mirror` filters, which copy requests to a second server.
-pub(super) fn plan_rule_filters(rule: &Value, matched: &Value) -> ConfigResult<Vec<Filter>> {
-    let mut filters = plan_header_filters(&rule["headers"])?;
-    filters.extend(rule.get("corsPolicy").map(cors_filter));
-    filters.extend(rule.get("redirect").map(redirect_filter).transpose()?);
-    if let Some(host) = rule["rewrite"].get("authority") {
+/// rewrites. The filters are built for one entry of the rule's `match` list, and `matched_uri` is
+/// the `uri` of that entry. The result omits the `mirror` filters, which copy requests to a second
+/// server.
+pub(super) fn plan_rule_filters(
+    rule: &RoutingRule,
+    matched_uri: Option<&StringMatch>,
+) -> ConfigResult<Vec<Filter>> {
+    let mut filters = plan_header_filters(&rule.headers)?;
+    filters.extend(rule.cors_policy.as_ref().map(cors_filter));
+    filters.extend(rule.redirect.as_ref().map(redirect_filter).transpose()?);
+    if let Some(host) = &rule.rewrite.authority {
         filters.push(Filter::RewriteHost(parse_header_value(host)?));
     }
-    if let Some(path) = rule["rewrite"]["uri"].as_str() {
-        let template = match matched.get("uri") {
-            Some(uri) if uri["prefix"].is_null() => escape_for_template(path),
+    if let Some(path) = &rule.rewrite.uri {
+        let template = match matched_uri {
+            Some(uri) if uri.prefix.is_none() => escape_for_template(path),
             _ => format!("{}$1", escape_for_template(path)),
         };
         filters.push(Filter::RewritePath(PathRewrite::Template(Template::parse(&template)?)));
@@ -40,29 +48,28 @@ pub(super) fn plan_rule_filters(rule: &Value, matched: &Value) -> ConfigResult<V
     Ok(filters)
 }
 
-pub(super) fn plan_header_filters(spec: &Value) -> ConfigResult<Vec<Filter>> {
-    let edits = |spec: &Value| -> ConfigResult<HeaderEdits> {
-        let [set, add] = ["set", "add"].map(|field| -> ConfigResult<_> {
-            let pairs = spec[field].entries();
-            pairs
-                .map(|(name, value)| Ok((parse_header_name(name)?, parse_header_value(value)?)))
-                .collect()
-        });
-        let remove = spec["remove"].list().iter().map(|name| parse_header_name(name.text()));
-        Ok(HeaderEdits { set: set?, add: add?, remove: remove.collect::<Result<_, _>>()? })
-    };
-    let request = spec.get("request").map(|side| edits(side).map(Filter::RequestHeaders));
-    let response = spec.get("response").map(|side| edits(side).map(Filter::ResponseHeaders));
-    request.into_iter().chain(response).collect()
+pub(super) fn plan_header_filters(spec: &HeaderChanges) -> ConfigResult<Vec<Filter>> {
+    let mut filters = Vec::new();
+    if let Some(request) = &spec.request {
+        filters.push(Filter::RequestHeaders(parse_header_edits(request)?));
+    }
+    if let Some(response) = &spec.response {
+        filters.push(Filter::ResponseHeaders(parse_header_edits(response)?));
+    }
+    Ok(filters)
 }
 
 /// Reports the header values that contain an Envoy variable such as `%REQ(x)%`, because the mesh
 /// does not replace such variables.
-pub(super) fn report_envoy_variables(rule: &Value, path: &str, report: &mut WarningCollector) {
-    let sides =
-        rule["route"].list().iter().chain([rule]).flat_map(|part| part["headers"].entries());
-    let edits = sides.flat_map(|(_, side)| side.entries()).flat_map(|(_, edit)| edit.entries());
-    for (name, _) in edits.filter(|(_, value)| value.text().matches('%').count() > 1) {
+pub(super) fn report_envoy_variables(
+    rule: &RoutingRule,
+    path: &str,
+    report: &mut WarningCollector,
+) {
+    let changes = rule.route.iter().map(|route| &route.headers).chain([&rule.headers]);
+    let sides = changes.flat_map(|change| change.request.iter().chain(&change.response));
+    let edits = sides.flat_map(|side| side.add.iter().chain(&side.set));
+    for (name, _) in edits.filter(|(_, value)| value.matches('%').count() > 1) {
         let field = format!("{path}: a variable in the header {name}");
         report.add_unsupported_field(&field, "the value is sent as it is written");
     }
@@ -70,13 +77,10 @@ pub(super) fn report_envoy_variables(rule: &Value, path: &str, report: &mut Warn
 
 /// Iterates over the destinations that get copies of the requests, each with the percentage of
 /// requests that it gets.
-pub(super) fn mirror_destinations(rule: &Value) -> impl Iterator<Item = (&Value, f64)> {
-    let shares =
-        [&rule["mirrorPercentage"]["value"], &rule["mirrorPercent"], &rule["mirror_percent"]];
-    let single = rule.get("mirror").map(|to| (to, shares.into_iter().find_map(Value::as_f64)));
-    let listed = rule["mirrors"].list().iter();
-    let listed =
-        listed.map(|mirror| (&mirror["destination"], mirror["percentage"]["value"].as_f64()));
+pub(super) fn mirror_destinations(rule: &RoutingRule) -> impl Iterator<Item = (&Destination, f64)> {
+    let share = rule.mirror_percentage.value.or(rule.mirror_percent).or(rule.old_mirror_percent);
+    let single = rule.mirror.as_ref().map(|to| (to, share));
+    let listed = rule.mirrors.iter().map(|mirror| (&mirror.destination, mirror.percentage.value));
     single.into_iter().chain(listed).map(|(to, percent)| (to, percent.unwrap_or(100.)))
 }
 
@@ -85,15 +89,17 @@ pub(super) fn mirror_destinations(rule: &Value) -> impl Iterator<Item = (&Value,
 /// the rule needs no policy.
 pub(super) fn plan_fault_and_direct_response_policy(
     name: String,
-    rule: &Value,
+    rule: &RoutingRule,
 ) -> ConfigResult<Option<Policy>> {
-    if ["fault", "directResponse", "mirror", "mirrors"].iter().all(|field| rule[field].is_null()) {
+    let has_mirror = rule.mirror.is_some() || !rule.mirrors.is_empty();
+    if rule.fault.is_none() && rule.direct_response.is_none() && !has_mirror {
         return Ok(None);
     }
-    let response = rule.get("directResponse").map(|spec| {
-        json!({"status": spec["status"], "text": spec["body"]["string"].as_str().map(escape_for_template)})
+    let response = rule.direct_response.as_ref().map(|spec| {
+        let text = spec.body.string.as_deref().map(escape_for_template);
+        json!({"status": spec.status, "text": text})
     });
-    let fault = rule.get("fault").map(to_traffic_policy_fault_injection).transpose()?;
+    let fault = rule.fault.as_ref().map(to_traffic_policy_fault_injection).transpose()?;
     let mut policy = compile_policy_spec(name, json!({"fault": fault, "fixedResponse": response}));
     policy.delivery.shadows_host = true;
     match policy.invalid.take() {
@@ -105,14 +111,14 @@ pub(super) fn plan_fault_and_direct_response_policy(
 /// Translates the `retries` of a rule. `None` means the default, which retries only the requests
 /// that no endpoint has processed.
 pub(super) fn plan_retries(
-    spec: &Value,
+    spec: &Retries,
     path: &str,
     report: &mut WarningCollector,
 ) -> Option<Retry> {
-    let attempts = spec["attempts"].number().unwrap_or(0);
+    let attempts = spec.attempts;
     let mut codes = Vec::new();
-    let mut on_errors = spec["retryOn"].is_null() && !spec["perTryTimeout"].is_null();
-    for condition in spec["retryOn"].text().split(',').map(str::trim) {
+    let mut on_errors = spec.retry_on.is_none() && spec.per_try_timeout.is_some();
+    for condition in spec.retry_on.as_deref().unwrap_or_default().split(',').map(str::trim) {
         match condition {
             "5xx" => codes.extend(500..600),
             "gateway-error" => codes.extend(502..=504),
@@ -131,69 +137,82 @@ pub(super) fn plan_retries(
             },
         }
     }
-    let backoff = parse_duration(&spec["backoff"]).unwrap_or(Duration::from_millis(25));
+    let backoff = parse_duration(&spec.backoff).unwrap_or(Duration::from_millis(25));
     (attempts == 0 || on_errors || !codes.is_empty()).then_some(Retry { attempts, codes, backoff })
 }
 
 /// Converts Istio's `fault` into the `fault` of a TrafficPolicy. A fault without a percentage
 /// affects no request.
-fn to_traffic_policy_fault_injection(spec: &Value) -> ConfigResult<Value> {
-    let percent = |spec: &Value| {
-        spec["percentage"]["value"].as_f64().or(spec["percent"].as_f64()).unwrap_or(0.)
-    };
-    let delay = &spec["delay"];
-    let abort = &spec["abort"];
-    let grpc_status = abort["grpcStatus"].as_str().map(|name| {
-        let code = GRPC_STATUSES.split(' ').position(|known| known == name);
-        code.ok_or_else(|| {
-            invalid!(
-                "fault.abort.grpcStatus {name:?} is not the name of a gRPC status, such as \
-                 UNAVAILABLE"
-            )
-        })
+fn to_traffic_policy_fault_injection(spec: &Fault) -> ConfigResult<Value> {
+    let delay = duration_as_millis_text(&spec.delay.fixed_delay).map(|time| {
+        let percent = spec.delay.percentage.value.or(spec.delay.percent).unwrap_or(0.);
+        json!({"duration": time, "percent": percent})
     });
-    let status = positive_number(&abort["httpStatus"]);
-    let grpc_status = grpc_status.transpose()?;
+    let Some(abort) = &spec.abort else { return Ok(json!({"delay": delay})) };
+    let status = positive_number(abort.http_status);
+    let grpc_status = abort.grpc_status.as_deref().map(grpc_status_code).transpose()?;
+    let percent = abort.percentage.value.or(abort.percent).unwrap_or(0.);
     let abort = (status.is_some() || grpc_status.is_some())
-        .then(|| json!({"status": status, "grpcStatus": grpc_status, "percent": percent(abort)}));
-    let delay = duration_as_millis_text(&delay["fixedDelay"])
-        .map(|time| json!({"duration": time, "percent": percent(delay)}));
+        .then(|| json!({"status": status, "grpcStatus": grpc_status, "percent": percent}));
     Ok(json!({"delay": delay, "abort": abort}))
 }
 
-fn redirect_filter(spec: &Value) -> ConfigResult<Filter> {
-    let status = StatusCode::from_u16(spec["redirectCode"].number().unwrap_or(301)).ok();
+fn grpc_status_code(name: &str) -> ConfigResult<usize> {
+    GRPC_STATUSES.split(' ').position(|known| known == name).ok_or_else(|| {
+        invalid!(
+            "fault.abort.grpcStatus {name:?} is not the name of a gRPC status, such as UNAVAILABLE"
+        )
+    })
+}
+
+fn redirect_filter(spec: &Redirect) -> ConfigResult<Filter> {
+    let code = spec.redirect_code.and_then(|code| u16::try_from(code).ok()).unwrap_or(301);
+    let status = StatusCode::from_u16(code).ok();
     let status = status.filter(StatusCode::is_redirection).ok_or("redirectCode must be 3xx")?;
-    let part = |field: &str, default: &str| {
-        spec[field].as_str().map_or(default.to_owned(), escape_for_template)
+    let part = |text: &Option<String>, default: &str| {
+        text.as_deref().map_or(default.to_owned(), escape_for_template)
     };
-    let authority = match positive_number(&spec["port"]) {
-        Some(port) => format!("{}:{port}", part("authority", "${host}")),
-        None => part("authority", "${http_host}"),
+    let authority = match positive_number(spec.port) {
+        Some(port) => format!("{}:{port}", part(&spec.authority, "${host}")),
+        None => part(&spec.authority, "${http_host}"),
     };
-    let mut target = part("uri", "$request_uri");
-    if spec["uri"].is_string() && !target.contains('?') {
+    let mut target = part(&spec.uri, "$request_uri");
+    if spec.uri.is_some() && !target.contains('?') {
         target += "$is_args$args";
     }
-    let url = format!("{}://{authority}{target}", part("scheme", "http"));
+    let url = format!("{}://{authority}{target}", part(&spec.scheme, "http"));
     Ok(Filter::RedirectTo(status, Template::parse(&url)?))
 }
 
-fn cors_filter(spec: &Value) -> Filter {
-    let exact = spec["allowOrigins"].list().iter().filter_map(|origin| origin["exact"].as_str());
+fn cors_filter(spec: &CorsPolicy) -> Filter {
+    let exact = spec.allow_origins.iter().filter_map(|origin| origin.exact.as_ref());
     Filter::Cors(Box::new(Cors {
-        origins: exact.map(str::to_owned).chain(spec["allowOrigin"].texts()).collect(),
-        max_age_seconds: parse_duration(&spec["maxAge"]).map_or(5, |age| age.as_secs() as u32),
-        credentials: spec["allowCredentials"] == true,
-        methods: spec["allowMethods"].texts(),
-        headers: spec["allowHeaders"].texts(),
-        expose: spec["exposeHeaders"].texts(),
+        origins: exact.chain(&spec.allow_origin).cloned().collect(),
+        max_age_seconds: parse_duration(&spec.max_age).map_or(5, |age| age.as_secs() as u32),
+        credentials: spec.allow_credentials,
+        methods: spec.allow_methods.clone(),
+        headers: spec.allow_headers.clone(),
+        expose: spec.expose_headers.clone(),
     }))
 }
 
-fn parse_header_value(value: &Value) -> ConfigResult<HeaderValue> {
-    HeaderValue::from_bytes(value.text().as_bytes())
-        .map_err(|_| invalid!("{value} is not a valid header value"))
+fn parse_header_edits(spec: &HeaderOperations) -> ConfigResult<HeaderEdits> {
+    let remove = spec.remove.iter().map(String::as_str).map(parse_header_name);
+    Ok(HeaderEdits {
+        set: parse_headers(&spec.set)?,
+        add: parse_headers(&spec.add)?,
+        remove: remove.collect::<ConfigResult<_>>()?,
+    })
+}
+
+fn parse_headers(headers: &StringMap) -> ConfigResult<Vec<(HeaderName, HeaderValue)>> {
+    let pairs = headers.iter();
+    pairs.map(|(name, value)| Ok((parse_header_name(name)?, parse_header_value(value)?))).collect()
+}
+
+fn parse_header_value(text: &str) -> ConfigResult<HeaderValue> {
+    HeaderValue::from_bytes(text.as_bytes())
+        .map_err(|_| invalid!("{} is not a valid header value", quoted(text)))
 }
 
 /// Escapes each `$` in `text`, so that the result is a template without variables.

@@ -3,16 +3,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde_json::Value;
 use skiff_api::mesh::ISTIO_ROOT_NAMESPACE;
 use skiff_gateway_dataplane::table::Policy;
 use skiff_gateway_dataplane::table::policy::MutualTls;
 use skiff_mesh_identity::directory::Workload;
 
 use super::fields::WarningCollector;
-use crate::json::Json as _;
+use super::targets::decode_targets;
 use crate::kind::ObjectKey;
-use crate::mesh::attachment::{Selector, parse_selector, selects_pod};
+use crate::mesh::attachment::{Selector, selects_pod};
+use crate::resources::Object;
+use crate::resources::istio::TlsMode;
+use crate::resources::istio::security::PeerAuthenticationSpec;
 
 /// The mutual TLS modes that one PeerAuthentication sets. A mode that is not set is inherited from
 /// the namespace or from the whole mesh.
@@ -27,15 +29,19 @@ pub(super) struct MutualTlsModes {
 
 pub(super) fn plan_peer_authentication(
     key: &ObjectKey,
-    spec: &Value,
+    object: &Object<PeerAuthenticationSpec>,
     report: &mut WarningCollector,
 ) -> MutualTlsModes {
     const ALL_PORTS_STRICT: &str = "all ports of the selected pods are STRICT";
-    let selector = parse_selector(&spec["selector"]["matchLabels"]);
-    let mut is_invalid = report.report_unknown_fields("spec", ALL_PORTS_STRICT);
-    let mut default = parse_mutual_tls_mode(&spec["mtls"], "spec.mtls", report);
+    let spec = &object.spec;
+    report.count_as_unknown(&object.wrong_types);
+    let targets = decode_targets(&object.raw_spec, "the whole namespace is STRICT", report);
+    let mut is_invalid = targets.is_none();
+    is_invalid |= report.report_unknown_fields("spec", ALL_PORTS_STRICT);
+    let selector = targets.unwrap_or_default().selector.match_labels;
+    let mut default = parse_mutual_tls_mode(&spec.mtls, "spec.mtls", report);
     let mut ports = BTreeMap::new();
-    for (port, port_settings) in spec["portLevelMtls"].entries() {
+    for (port, port_settings) in &spec.port_level_mtls {
         let path = format!("spec.portLevelMtls.{port}");
         match port.parse::<u16>() {
             Ok(port) if !selector.is_empty() => {
@@ -92,11 +98,11 @@ pub(super) fn strict_policy_for_port(
 }
 
 fn parse_mutual_tls_mode(
-    spec: &Value,
+    spec: &TlsMode,
     path: &str,
     report: &mut WarningCollector,
 ) -> Option<MutualTls> {
-    match spec["mode"].text() {
+    match spec.mode.as_str() {
         "" | "UNSET" => None,
         "PERMISSIVE" => Some(MutualTls::Permissive),
         "DISABLE" => {

@@ -3,59 +3,93 @@
 //! If the mesh cannot check a condition, it assumes the worst for the caller. Such a condition is
 //! false in an ALLOW rule, and true in a DENY rule.
 
-use serde_json::Value;
 use skiff_gateway_dataplane::table::Policy;
 use skiff_gateway_dataplane::table::policy::{Attribute, Authorization, Rule};
 
 use super::fields::WarningCollector;
 use super::targets::AccessPolicyForSelectedPods;
-use crate::json::Json as _;
 use crate::memo::Reader;
 use crate::policies::LastKnownServiceSelectors;
+use crate::resources::Object;
+use crate::resources::istio::security::{
+    AuthorizationPolicySpec, AuthorizationRule, Operation, Source,
+};
 
-/// The three ways to write one condition in an Istio AuthorizationPolicy: as a field
-/// (`principals`), as the opposite field (`notPrincipals`), and as a `key` in a rule's `when` list
-/// (`source.principal`).
-type ConditionNames = (&'static str, &'static str, &'static str);
+/// One condition of a `source` or an `operation`, which consists of two opposite fields such as
+/// `principals` and `notPrincipals`.
+struct Condition<'a> {
+    /// The name of the first field, for messages.
+    field: &'static str,
+    /// The name of the same condition in a rule's `when` list, such as `source.principal`.
+    key: &'static str,
+    values: &'a [String],
+    not_values: &'a [String],
+}
 
-const SOURCE_CONDITIONS: &[ConditionNames] = &[
-    ("principals", "notPrincipals", "source.principal"),
-    ("serviceAccounts", "notServiceAccounts", "source.serviceAccount"),
-    ("namespaces", "notNamespaces", "source.namespace"),
-    ("ipBlocks", "notIpBlocks", "source.ip"),
-    ("requestPrincipals", "notRequestPrincipals", "request.auth.principal"),
-];
-const OPERATION_CONDITIONS: &[ConditionNames] = &[
-    ("hosts", "notHosts", "request.headers[:authority]"),
-    ("ports", "notPorts", "destination.port"),
-    ("methods", "notMethods", "request.headers[:method]"),
-    ("paths", "notPaths", "request.url_path"),
-];
+impl<'a> Condition<'a> {
+    fn of_source(spec: &'a Source) -> Vec<Self> {
+        vec![
+            Self::new("principals", "source.principal", &spec.principals, &spec.not_principals),
+            Self::new(
+                "serviceAccounts",
+                "source.serviceAccount",
+                &spec.service_accounts,
+                &spec.not_service_accounts,
+            ),
+            Self::new("namespaces", "source.namespace", &spec.namespaces, &spec.not_namespaces),
+            Self::new("ipBlocks", "source.ip", &spec.ip_blocks, &spec.not_ip_blocks),
+            Self::new(
+                "requestPrincipals",
+                "request.auth.principal",
+                &spec.request_principals,
+                &spec.not_request_principals,
+            ),
+        ]
+    }
+
+    fn of_operation(spec: &'a Operation) -> Vec<Self> {
+        vec![
+            Self::new("hosts", "request.headers[:authority]", &spec.hosts, &spec.not_hosts),
+            Self::new("ports", "destination.port", &spec.ports, &spec.not_ports),
+            Self::new("methods", "request.headers[:method]", &spec.methods, &spec.not_methods),
+            Self::new("paths", "request.url_path", &spec.paths, &spec.not_paths),
+        ]
+    }
+
+    fn new(
+        field: &'static str,
+        key: &'static str,
+        values: &'a [String],
+        not_values: &'a [String],
+    ) -> Self {
+        Self { field, key, values, not_values }
+    }
+}
 
 pub(super) fn plan_authorization_policy(
     reader: &Reader<'_>,
     last_selectors: &LastKnownServiceSelectors,
-    object: &Value,
+    object: &Object<AuthorizationPolicySpec>,
     report: &mut WarningCollector,
 ) -> Option<AccessPolicyForSelectedPods> {
     let key = reader.subject;
-    let spec = &object["spec"];
-    let dry_run = object["metadata"]["annotations"]["istio.io/dry-run"].text();
-    if dry_run.eq_ignore_ascii_case("true") || spec["action"] == "AUDIT" {
-        let field =
-            if spec["action"] == "AUDIT" { "spec.action AUDIT" } else { "istio.io/dry-run" };
+    let spec = &object.spec;
+    report.count_as_unknown(&object.wrong_types);
+    let dry_run = object.metadata.annotation("istio.io/dry-run").unwrap_or_default();
+    if dry_run.eq_ignore_ascii_case("true") || spec.action == "AUDIT" {
+        let field = if spec.action == "AUDIT" { "spec.action AUDIT" } else { "istio.io/dry-run" };
         report.add_unsupported_field(field, "the policy is neither enforced nor logged");
         return None;
     }
-    if spec["action"] == "CUSTOM" || !spec["provider"].is_null() {
+    if spec.action == "CUSTOM" || spec.provider.is_some() {
         report.add_unsupported_field(
             "spec.action CUSTOM with spec.provider",
             "the requests that its rules match are denied; use externalAuth in a TrafficPolicy",
         );
     }
-    let allows = matches!(spec["action"].text(), "" | "ALLOW") && spec["provider"].is_null();
+    let allows = matches!(spec.action.as_str(), "" | "ALLOW") && spec.provider.is_none();
     let mut translator = RuleTranslator { namespace: &key.namespace, allows, report };
-    let specs = spec["rules"].list().iter().enumerate();
+    let specs = spec.rules.iter().enumerate();
     let rules = specs
         .map(|(index, rule)| translator.translate_rule(rule, &format!("spec.rules[{index}]")))
         .collect();
@@ -65,7 +99,13 @@ pub(super) fn plan_authorization_policy(
         true => Authorization { deny: Vec::new(), allow: Some(rules) },
         false => Authorization { deny: rules, allow: None },
     });
-    Some(AccessPolicyForSelectedPods::new(reader, last_selectors, spec, Some(policy), report))
+    Some(AccessPolicyForSelectedPods::new(
+        reader,
+        last_selectors,
+        &object.raw_spec,
+        Some(policy),
+        report,
+    ))
 }
 
 struct RuleTranslator<'a> {
@@ -76,31 +116,22 @@ struct RuleTranslator<'a> {
 }
 
 impl RuleTranslator<'_> {
-    fn translate_rule(&mut self, spec: &Value, path: &str) -> Rule {
+    fn translate_rule(&mut self, spec: &AuthorizationRule, path: &str) -> Rule {
         let mut parts = Vec::new();
-        for (list, item, fields) in
-            [("from", "source", SOURCE_CONDITIONS), ("to", "operation", OPERATION_CONDITIONS)]
-        {
-            let Some(items) = spec.get(list) else { continue };
-            let any = Vec::from_iter(items.list().iter().enumerate().map(|(index, entry)| {
-                self.translate_condition_group(
-                    &entry[item],
-                    fields,
-                    &format!("{path}.{list}[{index}]"),
-                )
-            }));
-            parts.push(if any.is_empty() {
-                self.rule_for_invalid_field(&format!("{path}.{list}"), "the list is empty")
-            } else {
-                Rule::Any(any)
-            });
+        if let Some(from) = &spec.from {
+            let groups = from.iter().map(|entry| Condition::of_source(&entry.source)).collect();
+            parts.push(self.translate_alternatives(groups, &format!("{path}.from")));
         }
-        for (index, when) in spec["when"].list().iter().enumerate() {
+        if let Some(to) = &spec.to {
+            let groups = to.iter().map(|entry| Condition::of_operation(&entry.operation)).collect();
+            parts.push(self.translate_alternatives(groups, &format!("{path}.to")));
+        }
+        for (index, when) in spec.when.iter().enumerate() {
             let path = format!("{path}.when[{index}]");
-            let lists = [&when["values"], &when["notValues"]];
             let condition = self.rule_for_unknown_fields(&path);
-            let condition =
-                condition.or_else(|| self.translate_condition(when["key"].text(), lists, &path));
+            let condition = condition.or_else(|| {
+                self.translate_condition(&when.key, &when.values, &when.not_values, &path)
+            });
             parts.push(condition.unwrap_or_else(|| {
                 self.rule_for_invalid_field(&path, "the condition has no values")
             }));
@@ -109,18 +140,25 @@ impl RuleTranslator<'_> {
         Rule::All(parts)
     }
 
+    /// Translates the `from` or `to` list of a rule. The result matches if any entry matches.
+    fn translate_alternatives(&mut self, groups: Vec<Vec<Condition<'_>>>, path: &str) -> Rule {
+        if groups.is_empty() {
+            return self.rule_for_invalid_field(path, "the list is empty");
+        }
+        let mut alternatives = Vec::new();
+        for (index, group) in groups.iter().enumerate() {
+            alternatives.push(self.translate_condition_group(group, &format!("{path}[{index}]")));
+        }
+        Rule::Any(alternatives)
+    }
+
     /// Translates one `from[].source` or `to[].operation` in a rule of an AuthorizationPolicy. The
     /// result matches only if all conditions in that entry are true.
-    fn translate_condition_group(
-        &mut self,
-        spec: &Value,
-        fields: &[ConditionNames],
-        path: &str,
-    ) -> Rule {
+    fn translate_condition_group(&mut self, group: &[Condition<'_>], path: &str) -> Rule {
         let mut parts = Vec::from_iter(self.rule_for_unknown_fields(path));
-        for &(field, negation, key) in fields {
-            let lists = [&spec[field], &spec[negation]];
-            parts.extend(self.translate_condition(key, lists, &format!("{path}, {field}")));
+        for &Condition { field, key, values, not_values } in group {
+            let path = format!("{path}, {field}");
+            parts.extend(self.translate_condition(key, values, not_values, &path));
         }
         if parts.is_empty() {
             self.rule_for_invalid_field(path, "the entry is empty")
@@ -131,8 +169,13 @@ impl RuleTranslator<'_> {
 
     /// Translates a condition, given its values and its negated values. Returns `None` if both
     /// lists are empty.
-    fn translate_condition(&mut self, key: &str, lists: [&Value; 2], path: &str) -> Option<Rule> {
-        let [mut values, mut not_values] = lists.map(Value::texts);
+    fn translate_condition(
+        &mut self,
+        key: &str,
+        values: &[String],
+        not_values: &[String],
+        path: &str,
+    ) -> Option<Rule> {
         if values.is_empty() && not_values.is_empty() {
             return None;
         }
@@ -143,6 +186,8 @@ impl RuleTranslator<'_> {
             );
             return Some(self.fail_closed_rule());
         };
+        let mut values = values.to_vec();
+        let mut not_values = not_values.to_vec();
         for value in values.iter_mut().chain(&mut not_values) {
             if matches!(attribute, Attribute::ServiceAccount) && !value.contains('/') {
                 *value = format!("{}/{value}", self.namespace);

@@ -55,8 +55,8 @@ pub fn is_own(definition: &Value) -> bool {
 }
 
 /// Lists the paths of the fields that the mesh does not support, such as `spec.http[0].delegate`.
-pub(super) fn unknown_fields(kind: Kind, object: &Value) -> Vec<String> {
-    shapes::unknown_fields(&SHAPES[kind.name()]["spec"], &object["spec"])
+pub(super) fn unknown_fields(kind: Kind, spec: &Value) -> Vec<String> {
+    shapes::unknown_fields(&SHAPES[kind.name()]["spec"], spec)
 }
 
 fn build_crd(kind: Kind) -> Value {

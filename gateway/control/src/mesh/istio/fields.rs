@@ -9,10 +9,11 @@ use skiff_gateway_dataplane::table::Policy;
 use skiff_gateway_dataplane::table::policy::translate;
 
 use super::definitions::unknown_fields;
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::problem::Problem;
+use crate::resources::WrongType;
+use crate::resources::service::Service;
 
 const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -28,9 +29,15 @@ pub(super) struct WarningCollector {
 }
 
 impl WarningCollector {
-    pub(super) fn new(key: &ObjectKey, object: &Value) -> Self {
-        let unknown = unknown_fields(key.kind, object).into_iter().map(|field| (field, None));
+    pub(super) fn new(key: &ObjectKey, spec: &Value) -> Self {
+        let unknown = unknown_fields(key.kind, spec).into_iter().map(|field| (field, None));
         Self { unknown: unknown.collect(), problems: Vec::new() }
+    }
+
+    /// Treats the fields that could not be decoded like unknown fields. In the security kinds, an
+    /// unknown field makes its rule or the whole policy refuse requests.
+    pub(super) fn count_as_unknown(&mut self, wrong_types: &[WrongType]) {
+        self.unknown.extend(wrong_types.iter().map(|field| (field.to_unknown_field(), None)));
     }
 
     /// Adds a warning for each unknown field in the part of the object at `path`, such as
@@ -102,8 +109,8 @@ impl HostPattern {
         report: &mut WarningCollector,
     ) -> Option<Self> {
         let host = Self::parse(name, &reader.subject.namespace);
-        let has_address = |service: &Value| {
-            service["spec"]["clusterIP"] != "None" && service["spec"]["type"] != "ExternalName"
+        let has_address = |service: &Service| {
+            service.spec.cluster_ip != "None" && !service.spec.is_external_name()
         };
         let is_served = |host: &Self| {
             host.wildcard_count() > 0 || host.matching_services(reader).iter().any(has_address)
@@ -129,11 +136,13 @@ impl HostPattern {
         [&self.namespace, &self.name].iter().filter(|part| part.is_empty()).count()
     }
 
-    pub(super) fn matching_services(&self, reader: &Reader<'_>) -> Vec<Value> {
+    pub(super) fn matching_services(&self, reader: &Reader<'_>) -> Vec<Service> {
         if self.name.is_empty() {
             return reader.list(Kind::Service, &self.namespace);
         }
-        Vec::from_iter(reader.get(&ObjectKey::new(Kind::Service, &self.namespace, &self.name)))
+        let key = ObjectKey::new(Kind::Service, &self.namespace, &self.name);
+        let service: Option<Service> = reader.get(&key);
+        Vec::from_iter(service)
     }
 }
 
@@ -144,14 +153,12 @@ impl HostPattern {
 /// Otherwise, it can affect only the clients in its own namespace.
 pub(super) fn client_namespaces(
     key: &ObjectKey,
-    spec: &Value,
+    export_to: &[String],
     namespace: &str,
 ) -> Option<Vec<String>> {
     let own_namespace = &*key.namespace;
-    let names = spec["exportTo"]
-        .list()
-        .iter()
-        .map(|name| if name == "." { own_namespace } else { name.text() });
+    let names =
+        export_to.iter().map(|name| if name == "." { own_namespace } else { name.as_str() });
     let names = Vec::from_iter(names.map(str::to_owned));
     let is_public = names.is_empty() || names.iter().any(|name| name == "*");
     if own_namespace == namespace || own_namespace == ISTIO_ROOT_NAMESPACE {
@@ -163,22 +170,21 @@ pub(super) fn client_namespaces(
     Some(Vec::from_iter(is_exported_to_self.then(|| own_namespace.into())))
 }
 
-/// Returns a number unless it is missing or zero. In Istio's API, zero means that the default
-/// applies.
-pub(super) fn positive_number(value: &Value) -> Option<u32> {
-    value.number().filter(|number| *number > 0)
+/// Returns `number` unless it is zero. In Istio's API, zero means that the default applies.
+pub(super) fn positive_number(number: u32) -> Option<u32> {
+    (number > 0).then_some(number)
 }
 
 /// Parses a duration such as `0.5s` or `1m30s`. Returns `None` for a duration of zero.
-pub(super) fn parse_duration(value: &Value) -> Option<Duration> {
-    let nanos = skiff_text::duration::go_nanos(value.as_str()?).filter(|nanos| *nanos > 0)?;
+pub(super) fn parse_duration(text: &str) -> Option<Duration> {
+    let nanos = skiff_text::duration::go_nanos(text).filter(|nanos| *nanos > 0)?;
     let time = u64::try_from(nanos).map_or(MAX_DURATION, Duration::from_nanos);
     Some(time.clamp(Duration::from_millis(1), MAX_DURATION))
 }
 
 /// Converts one of Istio's durations into the form that a TrafficPolicy uses, such as `500ms`.
-pub(super) fn duration_as_millis_text(value: &Value) -> Option<String> {
-    parse_duration(value).map(|time| format!("{}ms", time.as_millis()))
+pub(super) fn duration_as_millis_text(text: &str) -> Option<String> {
+    parse_duration(text).map(|time| format!("{}ms", time.as_millis()))
 }
 
 /// Compiles the spec of a TrafficPolicy into a `Policy`. Fields that are `null` are removed first.

@@ -22,7 +22,6 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde_json::Value;
 use skiff_gateway_dataplane::table::Policy;
 use skiff_mesh_identity::directory::Workload;
 
@@ -38,6 +37,12 @@ use crate::mesh::attachment::RouteAttachment;
 use crate::mesh::endpoints::EndpointLists;
 use crate::policies::Policies;
 use crate::problem::Problem;
+use crate::resources::istio::destination_rule::DestinationRuleSpec;
+use crate::resources::istio::security::{
+    AuthorizationPolicySpec, PeerAuthenticationSpec, RequestAuthenticationSpec,
+};
+use crate::resources::istio::virtual_service::VirtualServiceSpec;
+use crate::resources::{Decode, Object};
 
 /// The translations of all Istio objects, with one cache for each kind.
 #[derive(Default)]
@@ -64,7 +69,8 @@ struct ConfigWithWarnings<T> {
     warnings: Vec<Problem>,
 }
 
-type TranslateFn<'a, T> = &'a dyn Fn(&Reader<'_>, &Value, &mut WarningCollector) -> Option<T>;
+type TranslateFn<'a, Spec, T> =
+    &'a dyn Fn(&Reader<'_>, Object<Spec>, &mut WarningCollector) -> Option<T>;
 
 impl TranslatedIstioObjects {
     pub(crate) fn update(
@@ -74,15 +80,15 @@ impl TranslatedIstioObjects {
         policies: &Policies,
         isolation: &NamespaceIsolation,
     ) {
-        self.rules.update_config_for_istio_kind(
+        self.rules.update_config_for_istio_kind::<DestinationRuleSpec>(
             pass,
             Kind::DestinationRule,
             &|reader, object, report| {
-                destination_rule::plan_destination_rule(reader, &object["spec"], report)
+                destination_rule::plan_destination_rule(reader, object, report)
             },
         );
         let rules = &self.rules;
-        self.routes.update_config_for_istio_kind(
+        self.routes.update_config_for_istio_kind::<VirtualServiceSpec>(
             pass,
             Kind::VirtualService,
             &|reader, object, report| {
@@ -91,36 +97,33 @@ impl TranslatedIstioObjects {
                     lists,
                     policies,
                     rules,
-                    spec: &object["spec"],
+                    spec: &object.spec,
+                    wrong_type: object.check_types().err(),
                     report,
                 }
                 .plan_routes()
             },
         );
-        self.modes.update_config_for_istio_kind(
+        self.modes.update_config_for_istio_kind::<PeerAuthenticationSpec>(
             pass,
             Kind::PeerAuthentication,
             &|reader, object, report| {
-                Some(authentication::plan_peer_authentication(
-                    reader.subject,
-                    &object["spec"],
-                    report,
-                ))
+                Some(authentication::plan_peer_authentication(reader.subject, &object, report))
             },
         );
-        self.guards.update_config_for_istio_kind(
+        self.guards.update_config_for_istio_kind::<AuthorizationPolicySpec>(
             pass,
             Kind::AuthorizationPolicy,
             &|reader, object, report| {
                 authorization::plan_authorization_policy(
                     reader,
                     &policies.last_selections,
-                    object,
+                    &object,
                     report,
                 )
             },
         );
-        self.tokens.update_config_for_istio_kind(
+        self.tokens.update_config_for_istio_kind::<RequestAuthenticationSpec>(
             pass,
             Kind::RequestAuthentication,
             &|reader, object, report| {
@@ -128,7 +131,7 @@ impl TranslatedIstioObjects {
                     reader,
                     &policies.last_selections,
                     isolation,
-                    &object["spec"],
+                    &object,
                     report,
                 ))
             },
@@ -184,7 +187,7 @@ impl TranslatedIstioObjects {
             Kind::DestinationRule => {
                 self.rules.warnings_including_override_by_older_object(key, |newer, older| {
                     let both_have_policy =
-                        [newer, older].iter().all(|rule| rule.spec["trafficPolicy"].is_object());
+                        [newer, older].iter().all(|rule| rule.spec.traffic_policy.is_some());
                     (both_have_policy && newer.host == older.host)
                         .then(|| "spec.trafficPolicy".into())
                 })
@@ -219,14 +222,15 @@ impl IstioAccessRules {
 }
 
 impl<T: Send + Sync + 'static> PerObjectConfigCache<ConfigWithWarnings<T>> {
-    fn update_config_for_istio_kind(
+    fn update_config_for_istio_kind<Spec: Decode>(
         &mut self,
         pass: &mut ConfigUpdate<'_>,
         kind: Kind,
-        translate: TranslateFn<'_, T>,
+        translate: TranslateFn<'_, Spec, T>,
     ) {
-        self.update(pass, &[kind], &|reader, key, object| {
-            let mut report = WarningCollector::new(key, object);
+        self.update(pass, &[kind], &|reader, key, stored| {
+            let object = stored.decode::<Spec>();
+            let mut report = WarningCollector::new(key, &object.raw_spec);
             let result = translate(reader, object, &mut report).map(Arc::new);
             Some(ConfigWithWarnings { result, warnings: report.into_warnings() })
         });

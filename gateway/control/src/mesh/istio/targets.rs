@@ -15,14 +15,18 @@ use skiff_gateway_dataplane::table::policy::{Attribute, Authorization, Rule};
 use skiff_mesh_identity::directory::Workload;
 
 use super::fields::WarningCollector;
-use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
-use crate::mesh::attachment::{Selector, parse_selector, selects_pod};
-use crate::policies::{LastKnownServiceSelectors, target_references};
+use crate::mesh::attachment::{Selector, selects_pod};
+use crate::policies::LastKnownServiceSelectors;
+use crate::resources::policy::PolicyTargets;
+use crate::resources::service::ServiceSpec;
+use crate::resources::{decode_and_check, fail_on_wrong_type};
 
 pub(super) const PODS_REFUSE_EVERYTHING: &str =
     "the selected pods refuse all connections and requests";
+const PODS_IN_SCOPE_REFUSE_EVERYTHING: &str =
+    "all pods in the policy's scope refuse all connections and requests";
 
 /// A policy, together with the namespace and the selectors of the pods that it protects.
 pub(super) struct AccessPolicyForSelectedPods {
@@ -43,8 +47,9 @@ impl AccessPolicyForSelectedPods {
     /// Combines `policy` with the pods that the Istio object's `spec` selects.
     ///
     /// If the object cannot be enforced, these pods reject all connections and requests instead.
-    /// This happens in two cases: `policy` is `None`, or `spec` has an unknown field that the
-    /// caller has not handled with a warning.
+    /// This happens if `policy` is `None`, or if `spec` has an unknown field that the caller has
+    /// not handled with a warning. If the targets are unclear, all pods in the policy's scope do
+    /// so.
     pub(super) fn new(
         reader: &Reader<'_>,
         last_selectors: &LastKnownServiceSelectors,
@@ -54,12 +59,14 @@ impl AccessPolicyForSelectedPods {
     ) -> Self {
         let key = reader.subject;
         let named = |policy| Arc::new(Policy { name: key.to_string(), ..policy });
-        let targets = Vec::from_iter(target_references(spec));
-        let selectors = target_pod_selectors(reader, last_selectors, spec, &targets, report);
+        let targets = decode_targets(spec, PODS_IN_SCOPE_REFUSE_EVERYTHING, report);
+        let selectors = targets
+            .as_ref()
+            .and_then(|targets| target_pod_selectors(reader, last_selectors, targets, report));
+        let targets = targets.unwrap_or_default();
         let is_enforceable =
             !report.report_unknown_fields("spec", PODS_REFUSE_EVERYTHING) && selectors.is_some();
-        let selector = parse_selector(&spec["selector"]["matchLabels"]);
-        let behind_gateway = selects_istio_gateway(&selector).then(|| {
+        let behind_gateway = selects_istio_gateway(&targets.selector.match_labels).then(|| {
             report.add_unsupported_field(
                 "spec.selector for an ingress gateway",
                 "all mesh members in the policy's scope refuse the gateway; replace the policy \
@@ -69,7 +76,7 @@ impl AccessPolicyForSelectedPods {
             named(deny_policy(Rule::field(Attribute::ServiceAccount, &[account], &[]).ok()))
         });
         let is_global = &*key.namespace == ISTIO_ROOT_NAMESPACE
-            && targets.iter().all(|target| target["kind"] == "GatewayClass");
+            && targets.references().all(|target| target.has_kind("GatewayClass"));
         Self {
             namespace: (!is_global).then(|| key.namespace.clone()),
             selectors: selectors.unwrap_or_else(|| vec![Selector::new()]),
@@ -85,6 +92,21 @@ impl AccessPolicyForSelectedPods {
         let is_selected = self.selectors.iter().any(|selector| selects_pod(selector, pod));
         if is_selected { Some(self.policy.clone()) } else { self.behind_gateway.clone() }
     }
+}
+
+/// Decodes the fields of `spec` that select pods. If one of them has the wrong type, the function
+/// adds a warning with this `consequence`, and returns `None`.
+pub(super) fn decode_targets(
+    spec: &Value,
+    consequence: &str,
+    report: &mut WarningCollector,
+) -> Option<PolicyTargets> {
+    let (targets, wrong_types) = decode_and_check(spec, "spec");
+    if let Err(error) = fail_on_wrong_type(&wrong_types) {
+        report.add_warning("InvalidField", error.followed_by(consequence).message);
+        return None;
+    }
+    Some(targets)
 }
 
 /// Returns a policy that denies the clients that match the rule `clients`. Without a rule, it
@@ -104,25 +126,29 @@ fn deny_policy(clients: Option<Rule>) -> Policy {
 fn target_pod_selectors(
     reader: &Reader<'_>,
     last_selectors: &LastKnownServiceSelectors,
-    spec: &Value,
-    targets: &[&Value],
+    targets: &PolicyTargets,
     report: &mut WarningCollector,
 ) -> Option<Vec<Selector>> {
-    let spec_selector = parse_selector(&spec["selector"]["matchLabels"]);
-    let mut selectors =
-        Vec::from_iter((targets.is_empty() || !spec_selector.is_empty()).then_some(spec_selector));
+    let spec_selector = &targets.selector.match_labels;
+    let mut selectors = Vec::new();
+    if targets.references().next().is_none() || !spec_selector.is_empty() {
+        selectors.push(spec_selector.clone());
+    }
     let namespace = &*reader.subject.namespace;
-    for target in targets {
-        let key = ObjectKey::new(Kind::Service, namespace, target["name"].text());
-        let current = reader.get(&key).map(|service| parse_selector(&service["spec"]["selector"]));
+    for target in targets.references() {
+        let key = ObjectKey::new(Kind::Service, namespace, &target.name);
+        let current = reader.get::<ServiceSpec>(&key).map(|service| service.spec.selector);
+        let kind = target.kind.as_deref().unwrap_or_default();
         let last = last_selectors.get(reader.subject, &key.name);
-        let is_local = ["", namespace].contains(&target["namespace"].text());
+        let is_local = ["", namespace].contains(&target.namespace.as_deref().unwrap_or_default());
         let lacks_selector = current.as_ref().is_some_and(Selector::is_empty);
-        if target["kind"] != "Service" || !is_local || (lacks_selector && last.is_none()) {
+        if kind != "Service" || !is_local || (lacks_selector && last.is_none()) {
             report.add_unsupported_field(
-                &format!("spec.targetRefs to {} {}", target["kind"].text(), key.name),
-                "all pods in the policy's scope refuse all connections and requests; use \
-                 spec.selector, or a Service with a selector in this namespace",
+                &format!("spec.targetRefs to {kind} {}", key.name),
+                &format!(
+                    "{PODS_IN_SCOPE_REFUSE_EVERYTHING}; use spec.selector, or a Service with a \
+                     selector in this namespace"
+                ),
             );
             return None;
         }
@@ -136,7 +162,7 @@ fn target_pod_selectors(
             None => "this target protects no pod".to_owned(),
         };
         report.add_warning("TargetNotFound", format!("spec.targetRefs: {key} {cause}; {effect}"));
-        selectors.extend(last.map(|last| parse_selector(&last.selector.clone().into())));
+        selectors.extend(last.map(|last| last.selector.clone()));
     }
     Some(selectors)
 }

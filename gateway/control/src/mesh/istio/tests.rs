@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::request::Parts;
-use serde_json::json;
 use skiff_gateway_dataplane::table::policy::{Balance, Caller, Guards};
 use skiff_gateway_dataplane::table::{Filter, Route};
 
@@ -191,7 +190,7 @@ fn a_rule_has_faults_limits_and_mirrors() {
     assert_eq!(route.retry.as_ref().unwrap().codes, [502, 503, 504, 429]);
     assert!(matches!(&route.filters[..], [Filter::Mirror(to, 0.25)] if to.name == "a/web:80/v2"));
     for (text, millis) in [("1m30s", Some(90_000)), ("180.000s", Some(180_000)), ("0s", None)] {
-        assert_eq!(fields::parse_duration(&json!(text)), millis.map(Duration::from_millis));
+        assert_eq!(fields::parse_duration(text), millis.map(Duration::from_millis));
     }
 }
 
@@ -203,7 +202,8 @@ fn a_subset_and_a_port_override_the_general_policy() {
           subsets: [{name: v1, trafficPolicy: {loadBalancer: {simple: ROUND_ROBIN}}}]}",
     );
     let host = fields::HostPattern::parse("web", "a").unwrap();
-    let rule = super::DestinationRule { host, spec: spec.unwrap() };
+    let spec = crate::resources::decode(&spec.unwrap());
+    let rule = super::DestinationRule { host, spec, wrong_type: None };
     let key = crate::tests::key(DestinationRule, "a/web");
     for (port, subset, balance, failures) in [
         (80, "", Balance::Random, Some(1)),
@@ -251,6 +251,19 @@ fn a_part_that_is_not_obeyed_is_named() {
         &lesson.describe_routing(A, 80, "GET /"),
         "HTTPRoute a/web, rule 0: 100% refused",
     );
+}
+
+#[test]
+fn an_object_that_cannot_be_decoded_fails_its_calls() {
+    let mut lesson = IstioFixture::new();
+    let events = lesson.put_http_rules(&format!("{{timeout: 5, {V1}}}"));
+    assert_contains(&events, "spec.http[0].timeout cannot be the number 5");
+    assert_contains(&lesson.describe_routing(A, 80, "GET /"), "refused with 500");
+
+    assert_eq!(lesson.put_http_rules(&format!("{{{V1}}}")), "");
+    let spec = format!("host: web, {SUBSETS}, trafficPolicy: {{tls: MUTUAL}}");
+    assert_contains(&lesson.put(DestinationRule, "a/web", &spec), "tls cannot be a string");
+    assert_contains(&lesson.describe_routing(A, 80, "GET /"), "refused with 503");
 }
 
 #[test]
@@ -344,6 +357,7 @@ fn the_closest_mode_counts() {
         ("a/web", &format!("{selector}, portLevelMtls: {{'82': {{mode: DISABLE}}}}"), "++- +++"),
         ("a/default", "mtls: {mode: PERMISSIVE}", "+++ +++"),
         ("a/web", &format!("{selector}, mTLS: {{mode: STRICT}}"), "++- ++-"),
+        ("a/web", &format!("{selector}, mtls: PERMISSIVE"), "++- ++-"),
     ] {
         lesson.put(PeerAuthentication, path, spec);
         assert_eq!(
@@ -379,6 +393,9 @@ fn authorization_follows_the_tasks_and_fails_closed() {
 +-+ +-+ +-+ +-+|remoteIpBlocks|action: DENY, rules: [{from: [{source: {namespaces: [b], remoteIpBlocks: [x]}}]}]
 --- --- --- ---|connection.sni|action: DENY, rules: [{when: [{key: connection.sni, values: [x]}]}]
 --- --- --- ---|spec.rule is|action: DENY, rule: [{}]
+--- --- --- ---|principals as a string|action: DENY, rules: [{from: [{source: {principals: x}}]}]
+--- --- --- ---|spec.rules as an object|action: DENY, rules: {}
+--- --- --- ---|cannot be the number 1|selector: {matchLabels: {v: 1}}, rules: [{}]
 --- --- --- ---|Gateway edge|targetRefs: [{kind: Gateway, name: edge}], rules: [{}]
 +++ --- +++ ---|CUSTOM|action: CUSTOM, rules: [{to: [{operation: {paths: [/ip]}}]}]
 +++ +++ +++ +++|AUDIT|action: AUDIT";

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use skiff_api::untyped::Place as _;
 use skiff_gateway_dataplane::table::policy::translate;
 use skiff_gateway_dataplane::table::{ConfigResult, Policy};
@@ -15,23 +15,25 @@ use skiff_gateway_dataplane::table::{ConfigResult, Policy};
 use super::fields::WarningCollector;
 use super::targets::{AccessPolicyForSelectedPods, PODS_REFUSE_EVERYTHING};
 use crate::isolation::{NamespaceIsolation, Purpose};
-use crate::json::Json as _;
 use crate::memo::Reader;
 use crate::policies::LastKnownServiceSelectors;
+use crate::resources::Object;
+use crate::resources::istio::security::{JwtRule, RequestAuthenticationSpec};
 
 pub(super) fn plan_request_authentication(
     reader: &Reader<'_>,
     last_selectors: &LastKnownServiceSelectors,
     isolation: &NamespaceIsolation,
-    spec: &Value,
+    object: &Object<RequestAuthenticationSpec>,
     report: &mut WarningCollector,
 ) -> AccessPolicyForSelectedPods {
+    report.count_as_unknown(&object.wrong_types);
     let mut issuers = Vec::new();
     let mut is_valid = true;
-    for (index, rule) in spec["jwtRules"].list().iter().enumerate() {
+    for (index, rule) in object.spec.jwt_rules.iter().enumerate() {
         let path = format!("spec.jwtRules[{index}]");
         report.report_as_ignored(&format!("{path}.timeout"));
-        if rule["forwardOriginalToken"] == false {
+        if rule.forward_original_token == Some(false) {
             report.add_unsupported_field(
                 &format!("{path}.forwardOriginalToken false"),
                 "the pod still receives the token",
@@ -48,7 +50,7 @@ pub(super) fn plan_request_authentication(
     AccessPolicyForSelectedPods::new(
         reader,
         last_selectors,
-        spec,
+        &object.raw_spec,
         is_valid.then_some(policy),
         report,
     )
@@ -76,22 +78,23 @@ fn token_issuers_of(policy: &Policy) -> &[Policy] {
 fn translate_jwt_rule(
     reader: &Reader<'_>,
     isolation: &NamespaceIsolation,
-    rule: &Value,
+    rule: &JwtRule,
 ) -> ConfigResult<Policy> {
-    let mut jwt = json!({"issuer": rule["issuer"], "audiences": rule["audiences"]});
-    match (rule.get("jwksUri"), rule.get("jwks")) {
-        (Some(url), None) => jwt.put(&["jwksURL"], url.clone()),
+    let mut jwt = json!({"issuer": rule.issuer, "audiences": rule.audiences});
+    match (&rule.jwks_uri, &rule.jwks) {
+        (Some(url), None) => jwt.put(&["jwksURL"], url.as_str()),
         (None, Some(_)) => jwt.put(&["configMapRef", "name"], "jwks"),
         _ => return Err("set one of jwksUri and jwks".into()),
     }
-    let keys = |_: &str, _: &str| Some([("jwks.json".into(), rule["jwks"].text().into())].into());
+    let key_set = rule.jwks.as_deref().unwrap_or_default();
+    let keys = |_: &str, _: &str| Some([("jwks.json".into(), key_set.into())].into());
     let mut policy = translate(&reader.subject.namespace, "", &json!({"jwt": jwt}), &keys);
     for server in policy.servers() {
         isolation.add_address_check(reader, server, None, Purpose::Authentication)?;
     }
     match policy.invalid.take() {
         None => Ok(policy),
-        Some(_) if rule["jwks"].is_string() => {
+        Some(_) if rule.jwks.is_some() => {
             Err("jwks is not a JSON Web Key Set with a usable key".into())
         }
         Some(error) => Err(error),
