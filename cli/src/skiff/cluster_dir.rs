@@ -11,39 +11,41 @@ use clap::parser::ValueSource;
 use skiff_apiserver::pki::kubeconfig;
 
 use super::access;
-use super::args::{Command, DATA_DIR, LAB_DIR};
-use super::commands::{install, restore};
+use super::args::{Command, DATA_DIR, LAB_DIR, MemberCommand};
+use super::commands::install;
 
 /// Replaces the default value of `--data-dir` with the directory of the cluster on which the
-/// command should act.
-pub(super) fn resolve_default_data_dir(command: &mut Command, skiff: &ArgMatches) {
+/// command should act. `flags` tells whether the user has set that flag or its variable.
+pub(super) fn resolve_default_data_dir(command: &mut Command, flags: &ArgMatches) {
     let (dir, choose): (_, fn() -> PathBuf) = match command {
         Command::Token(args) => (&mut args.master.data_dir, find_cluster_dir),
-        Command::Member(args) => (&mut args.master.data_dir, find_cluster_dir),
         Command::Status(args) => (&mut args.master.data_dir, find_cluster_dir),
         Command::Backup(args) => (&mut args.master.data_dir, find_cluster_dir),
-        // `skiff check` examines the master or node on this machine. So use this machine's own data
-        // directory, and never the directory of a test cluster that `skiff lab` has created.
+        Command::Key(args) => (&mut args.master.data_dir, find_cluster_dir),
+        Command::Member(args) if matches!(args.command, MemberCommand::Membership(_)) => {
+            (&mut args.master.data_dir, find_cluster_dir)
+        }
+        // `skiff restore --list` needs no cluster.
+        Command::Restore(args) if args.claims.list => return,
+        Command::Restore(args) if args.claims.is_any_given() => {
+            (&mut args.data_dir, find_cluster_dir)
+        }
+        // These commands examine or repair the master or node on this machine. So use this
+        // machine's own data directory, and never the directory of a lab.
         Command::Check(args) => (&mut args.master.data_dir, machine_data_dir),
+        Command::Member(args) => (&mut args.master.data_dir, machine_data_dir),
+        Command::Restore(args) if args.master.uses_service() => {
+            (&mut args.data_dir, machine_data_dir)
+        }
+        Command::MoveNode(args) => (&mut args.data_dir, node_data_dir),
         // These commands can destroy data, so they never search for another cluster.
-        Command::Down(args) => {
-            (&mut args.data_dir, || print_cluster_dir_if_ambiguous(DATA_DIR.into()))
-        }
-        Command::Restore(args)
-            if !skiff.subcommand().is_some_and(|(_, flags)| restore::uses_service(flags)) =>
-        {
-            (&mut args.data_dir, || print_cluster_dir_if_ambiguous(DATA_DIR.into()))
-        }
+        Command::Down(args) => (&mut args.data_dir, default_data_dir),
+        Command::Restore(args) => (&mut args.data_dir, default_data_dir),
         _ => return,
     };
-    if skiff.subcommand().is_some_and(|(_, flags)| is_data_dir_default(flags)) {
+    if flags.value_source("data_dir") == Some(ValueSource::DefaultValue) {
         *dir = choose();
     }
-}
-
-/// Whether the user has set neither the flag `--data-dir` nor its environment variable.
-pub(super) fn is_data_dir_default(flags: &ArgMatches) -> bool {
-    flags.value_source("data_dir") == Some(ValueSource::DefaultValue)
 }
 
 /// Finds the directory of the cluster to use when the user gives no `--data-dir`. It may belong to
@@ -61,8 +63,12 @@ pub(super) fn find_cluster_dir() -> PathBuf {
 }
 
 /// Returns the data directory of this machine's master, or of its node if it has no master.
-pub(super) fn machine_data_dir() -> PathBuf {
+fn machine_data_dir() -> PathBuf {
     print_cluster_dir_if_ambiguous(master_data_dir().unwrap_or_else(node_data_dir))
+}
+
+fn default_data_dir() -> PathBuf {
+    print_cluster_dir_if_ambiguous(DATA_DIR.into())
 }
 
 /// Like [`find_cluster_dir`], but prefers the cluster that the shell's environment variables
@@ -120,6 +126,6 @@ fn master_data_dir() -> Option<PathBuf> {
 }
 
 /// Returns the data directory of the installed node, or the default data directory.
-pub(super) fn node_data_dir() -> PathBuf {
+fn node_data_dir() -> PathBuf {
     install::node_dir().unwrap_or_else(|| DATA_DIR.into())
 }

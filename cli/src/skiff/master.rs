@@ -13,6 +13,7 @@ use skiff_api::cluster_settings::ClusterSettings;
 use skiff_apiserver::config::ServerMode;
 use skiff_apiserver::pki::{Leaf, Pki};
 use skiff_apiserver::{ApiServer, recovery};
+use skiff_controllers::Without;
 use skiff_lifecycle::backup::{Generations, deliver};
 use skiff_lifecycle::decision::Refused;
 use skiff_lifecycle::disk::{self, store_dir};
@@ -25,7 +26,6 @@ use skiff_util::ip::Family;
 use tracing::warn;
 
 use super::args::backups::BackupPlan;
-use super::args::master::MasterOptions;
 use super::args::{CommonArgs, ServerArgs, etcd_url};
 use super::commands::agent::server_addresses;
 use super::commands::status::cluster_creation_time;
@@ -45,7 +45,8 @@ pub(crate) struct ControlPlane {
     data_dir: PathBuf,
     address: IpAddr,
     name: String,
-    options: MasterOptions,
+    is_api_only: bool,
+    without: Without,
     backups: Option<BackupPlan>,
 }
 
@@ -60,17 +61,16 @@ pub(crate) struct MasterIdentity {
 impl ControlPlane {
     /// Opens the store and serves the API. Requests may fail until the store has a quorum.
     /// [`ControlPlane::bootstrap_and_lead`] waits for that quorum. Returns `None` if a stop signal
-    /// arrives first.
+    /// arrives first. Backups of this master include the `recovery_settings`.
     pub(crate) async fn start(
         data_dir: &Path,
         identity: MasterIdentity,
         args: &ServerArgs,
-        options: MasterOptions,
+        mut recovery_settings: recovery::Settings,
         supervisor: &mut Supervisor,
     ) -> anyhow::Result<Option<Self>> {
-        let settings =
-            build_startup_settings_from_flags(data_dir, &identity, args, &options).await?;
-        let is_test_cluster = skiff_lab::is_machine() || options.is_api_only;
+        let settings = build_startup_settings_from_flags(data_dir, &identity, args).await?;
+        let is_test_cluster = skiff_lab::is_machine() || args.api_only;
         let backups = args.cluster.backups.plan(data_dir, is_test_cluster)?;
         let MasterIdentity { name, address, runs_node } = identity;
         // Watch for a change of address before the store is opened, because a master with a wrong
@@ -84,9 +84,8 @@ impl ControlPlane {
         let Opened { api: mut config, pki, store, info, .. } = opened;
         if runs_node && disk::has_joined(data_dir) {
             // Fail if the cluster's pod or Service address ranges overlap a network that this
-            // machine uses. Check this before the API is served. Once the API is up, a leader with
-            // an earlier Skiff release would immediately make this master a voter. The quorum would
-            // then count a master that cannot start.
+            // machine uses. Check this before the API is served, while this master has no vote. The
+            // quorum must not count a master that cannot start.
             overlaps::check_new_node_ranges(data_dir, Ranges::of(&info), &settings.used)
                 .map_err(|error| note_in_error_if_not_yet_voter(&store, error))?;
         } else {
@@ -95,12 +94,11 @@ impl ControlPlane {
         let follow = keep_certificate_addresses_current(pki.clone(), settings.addresses);
         supervisor.spawn_cancellable("certificate's address watch", follow);
         deliver::hold(data_dir, &store).await?;
-        let mut recovery_settings = options.recovery.clone();
         recovery_settings.master_name = name.clone();
         recovery_settings.node_name = runs_node.then(|| name.clone());
         recovery::attach(&store, data_dir, recovery_settings);
 
-        if !options.is_api_only {
+        if !args.api_only {
             config.bundled = skiff_gateway_control::bundled;
         }
         let api = skiff_apiserver::serve(config, pki, store.clone()).await?;
@@ -122,7 +120,9 @@ impl ControlPlane {
         }
         let watch = start::watch(data_dir.clone(), store.clone(), api.successor());
         supervisor.spawn_cancellable("store", watch.map(Err));
-        Ok(Some(Self { api, info, store, data_dir, address, name, options, backups }))
+        let is_api_only = args.api_only;
+        let without = args.cluster.without.omitted_components().unwrap_or_default();
+        Ok(Some(Self { api, info, store, data_dir, address, name, is_api_only, without, backups }))
     }
 
     /// Waits until the cluster's initial objects exist, which needs a quorum. From then on, the
@@ -157,7 +157,7 @@ impl ControlPlane {
                 Ok(())
             });
         }
-        if self.options.is_api_only {
+        if self.is_api_only {
             return Ok(Some(()));
         }
         if deliver::is_due(&self.data_dir) {
@@ -176,7 +176,7 @@ impl ControlPlane {
             info: self.info.clone(),
             store: self.store.clone(),
             address: self.address,
-            without: self.options.without.clone(),
+            without: self.without.clone(),
             ready_at: Instant::now(),
             config: skiff_controllers::Config {
                 cluster_cidr: self.info.cluster_cidr,
@@ -245,33 +245,33 @@ async fn build_startup_settings_from_flags(
     data_dir: &Path,
     identity: &MasterIdentity,
     args: &ServerArgs,
-    options: &MasterOptions,
 ) -> anyhow::Result<Settings> {
     let address = identity.address;
     let cluster = &args.cluster;
-    let bind = options.bind.unwrap_or(Family::of(address).unspecified());
+    let bind = args.common.bind_address.unwrap_or(Family::of(address).unspecified());
+    let limits = cluster.limits.for_this_machine();
     let api = skiff_apiserver::Config {
         names: cluster.tls_san.clone(),
         deny_service_external_ips: cluster.deny_service_external_ips,
         audit_policy_file: cluster.audit_policy_file.clone(),
         audit_log_path: cluster.audit_log_path.clone(),
         otlp_endpoint: cluster.otlp_endpoint.clone(),
-        limits: options.limits,
-        mode: if options.is_api_only { ServerMode::Standalone } else { ServerMode::Cluster },
+        limits,
+        mode: if args.api_only { ServerMode::Standalone } else { ServerMode::Cluster },
         ..skiff_apiserver::Config::new(data_dir, SocketAddr::new(bind, cluster.api_port), address)
     };
     let mut settings = Settings::new(api, identity.name.clone());
     settings.runs_node = identity.runs_node;
-    settings.is_api_only = options.is_api_only;
-    settings.join = args.join.clone();
-    settings.token = args.token.clone();
-    settings.forces = args.force_new_group;
-    settings.moved = args.peer.clone();
+    settings.is_api_only = args.api_only;
+    settings.join = args.joining.join.clone();
+    settings.token = args.joining.token.clone();
+    settings.forces = args.raft_group.force_new_group;
+    settings.moved = args.raft_group.peer.clone();
     settings.etcd = etcd_url::read_etcd_settings(&cluster.store)?;
     settings.ranges = cluster.ranges.requested_address_ranges();
-    settings.memory_bytes = options.limits.memory_bytes;
-    settings.election_timeout = options.election_timeout;
-    if !options.is_api_only {
+    settings.memory_bytes = limits.memory_bytes;
+    settings.election_timeout = cluster.election_timeout.unwrap_or_default();
+    if !args.api_only {
         settings.used = overlaps::ranges_used_by_machine().await?;
     }
     Ok(settings)

@@ -1,11 +1,11 @@
 //! The binary `skiff`. It runs a master, a node, or both in one process. It also runs labs with
 //! many machines.
 //!
-//! Start reading at [`args`], which defines the command line. `commands` has a module for each
+//! Start reading at `args`, which defines the command line. `commands` has a module for each
 //! command. The commands `up`, `server` and `agent` check the machine (`preflight`), start a
 //! `master` or a `node`, and `supervise` their tasks.
 
-pub mod args;
+pub(crate) mod args;
 
 mod commands;
 
@@ -25,9 +25,6 @@ mod open_files;
 mod revocations;
 mod scopes;
 
-pub use args::{config_file, etcd_url, resources as resource_args, shutdown as shutdown_args};
-pub use commands::gateway;
-
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::process::CommandExt;
@@ -41,11 +38,11 @@ use skiff_lifecycle::decision::Refused;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
-use args::master::MasterOptions;
-use args::{Cli, Command};
+use args::master::recovery_settings;
+use args::{Cli, Command, CommonArgs, MemberCommand, config_file};
 use commands::{
-    agent, backup, check, down, install, key, kubeconfig, lab, learn, member, mesh, newest_backup,
-    repair, restore, restore_volume, server, status, token, up, user,
+    agent, backup, check, down, gateway, install, key, kubeconfig, lab, learn, member, mesh,
+    newest_backup, repair, restore, restore_volume, server, status, token, up, user,
 };
 use supervise::ExitOrRestart;
 
@@ -79,7 +76,7 @@ pub fn main() -> ExitCode {
     scopes::declare_advice_scopes(&matches);
     // Check for root before the command runs, because the command may switch to another user.
     let is_root = skiff_util::advice::is_root();
-    match dispatch_subcommand(&matches) {
+    match run_command(&matches) {
         Ok(code) => code,
         Err(error)
             if error.downcast_ref().is_some_and(Refused::needs_repair)
@@ -114,102 +111,77 @@ fn report_failure(error: &anyhow::Error, code: u8) -> ExitCode {
     ExitCode::from(code)
 }
 
-fn dispatch_subcommand(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
-    match matches.subcommand() {
-        Some(("key", matches)) => {
-            let mut args = key::KeyArgs::from_arg_matches(matches)?;
-            if cluster_dir::is_data_dir_default(matches) {
-                args.master.data_dir = cluster_dir::find_cluster_dir();
-            }
-            run_with_text_log("warn", key::run(args))
-        }
-        Some(("member", matches)) if repair::is_repair_subcommand(matches) => {
-            run_with_text_log(repair::LOG_FILTER, repair::run(matches))
-        }
-        Some(("user", matches)) => run_with_text_log("warn", user::run(parse_args(matches)?)),
-        Some(("kubeconfig", matches)) => {
-            run_with_text_log("warn", kubeconfig::run(parse_args(matches)?))
-        }
-        Some(("move-node", matches)) => {
-            let mut args = node::cluster_identity::MoveArgs::from_arg_matches(matches)?;
-            if cluster_dir::is_data_dir_default(matches) {
-                args.data_dir = cluster_dir::node_data_dir();
-            }
-            node::cluster_identity::move_node_to_other_cluster(args)
-        }
-        Some(("restore", matches)) if !matches.contains_id("file") => {
-            run_with_text_log("warn", newest_backup::restore_claims(matches))
-        }
-        Some(("restore", matches)) if restore_volume::has_volume_flag(matches) => {
-            run_with_text_log("warn", restore_volume::run(parse_args(matches)?, matches))
-        }
-        Some(("learn", matches)) => {
-            return run_with_text_log("warn", learn::run(parse_args(matches)?));
-        }
-        Some(("mesh", matches)) => {
-            let args = mesh::MeshArgs::from_arg_matches(matches)?;
-            run_with_text_log(&args.log.clone(), mesh::run(args))
-        }
-        Some(("version", _)) => {
-            print!("{}", Cli::command().render_version());
-            Ok(())
-        }
-        Some(("lab", matches)) => return lab::run(matches),
-        _ => return run_command(matches),
-    }?;
-    Ok(ExitCode::SUCCESS)
-}
-
-fn parse_args<Args: FromArgMatches>(matches: &ArgMatches) -> Result<Args, clap::Error> {
-    Args::from_arg_matches(matches)
-}
-
-/// Runs a command that is a variant of [`Command`].
+/// Runs the command that the user has chosen.
+///
+/// Some commands also get the `matches`, because only the `matches` tell which flags the user has
+/// set, and how the values were written.
 fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let mut cli = Cli::from_arg_matches(matches)?;
-    cluster_dir::resolve_default_data_dir(&mut cli.command, matches);
     if let Err(error) = cli.check() {
-        return Ok(report_failure(&anyhow::Error::msg(error), EXIT_USAGE));
+        return Ok(report_failure(&error, EXIT_USAGE));
     }
-    let containers = || args::container::read_container_options(matches);
+    let (_, flags) = matches.subcommand().context("no command given")?;
+    cluster_dir::resolve_default_data_dir(&mut cli.command, flags);
     match cli.command {
         Command::Up(args) => {
-            let mut master =
-                args::master::server_args_from_up_command(matches, args.common, args.cluster);
-            let options = MasterOptions::read(matches, &mut master.common);
+            let recovery = recovery_settings(matches, &args.cluster);
+            let (mut master, node) = args.into_master_and_node();
+            master.fill_in_addresses();
             let common = master.common.clone();
-            let is_quiet = should_hide_log(matches);
-            run_daemon(&common, is_quiet, up::run(master, args.node, options, containers()))
+            let format =
+                if should_hide_log(flags) { LogFormat::Problems } else { LogFormat::of(&common) };
+            run_daemon(&common.log, format, up::run(master, node, recovery))
                 .map(|()| guidance::print_stop_notice(&common))
         }
         Command::Server(mut args) => {
-            let options = MasterOptions::read(matches, &mut args.common);
-            run_daemon(&args.common.clone(), false, server::run(args, options))
+            let recovery = recovery_settings(matches, &args.cluster);
+            args.fill_in_addresses();
+            let common = args.common.clone();
+            run_daemon(&common.log, LogFormat::of(&common), server::run(args, recovery))
         }
         Command::Agent(mut args) => {
-            let bind = args::master::read_bind_address(matches, &mut args.common);
+            args.common.fill_in_node_ip();
             let common = args.common.clone();
-            run_daemon(&common, false, agent::run(args, bind, containers()))
+            run_daemon(&common.log, LogFormat::of(&common), agent::run(args))
                 .map(|()| guidance::print_stop_notice(&common))
         }
         Command::Gateway(args) => run_with_text_log(&args.log.clone(), gateway::run(args)),
+        Command::Mesh(args) => run_with_text_log(&args.log.clone(), mesh::run(args)),
         Command::Down(args) => run_with_text_log("warn", down::run(args)),
         Command::Token(args) => run_with_text_log("warn", token::run(args)),
-        Command::Member(args) => run_with_text_log("warn", member::run(args)),
+        Command::Member(args) => match args.command {
+            MemberCommand::Membership(command) => {
+                run_with_text_log("warn", member::run(command, &args.master.data_dir))
+            }
+            MemberCommand::Repair(command) => {
+                run_with_text_log(repair::LOG_FILTER, repair::run(command, &args.master.data_dir))
+            }
+        },
+        Command::MoveNode(args) => node::cluster_identity::move_node_to_other_cluster(args),
         Command::Status(args) => run_with_text_log("warn", status::run(args)),
         Command::Backup(args) => run_with_text_log("warn", backup::run(args)),
-        Command::Restore(args) => {
-            let given = matches.subcommand().map_or(matches, |(_, given)| given);
-            run_with_text_log(repair::LOG_FILTER, restore::run(&args, given))
-        }
-        // `dispatch_subcommand` has already handled `skiff lab`.
-        Command::Lab(_) => Ok(()),
+        Command::Restore(args) => match &args.file {
+            None => run_with_text_log("warn", newest_backup::restore_claims(&args)),
+            Some(file) if args.claims.is_any_given() => {
+                run_with_text_log("warn", restore_volume::run(file, &args))
+            }
+            Some(file) => run_with_text_log(repair::LOG_FILTER, restore::run(file, &args)),
+        },
+        Command::Key(args) => run_with_text_log("warn", key::run(args)),
+        Command::Kubeconfig(args) => run_with_text_log("warn", kubeconfig::run(args)),
+        Command::User(args) => run_with_text_log("warn", user::run(args)),
+        Command::Lab(args) => return lab::run(args, flags),
+        Command::Learn(args) => return run_with_text_log("warn", learn::run(args)),
         Command::Check(args) => return run_with_text_log("error", check::run(args)),
-        Command::Install(args) => run_with_text_log("warn", install::install(args)),
+        Command::Install(args) => run_with_text_log("warn", install::install(args, flags)),
         Command::Uninstall(args) => run_with_text_log("warn", install::uninstall(args)),
         Command::Completion { shell } => {
             let text = crate::manual::completion_script(Cli::command(), shell);
             Ok(io::stdout().write_all(&text)?)
+        }
+        Command::Version => {
+            print!("{}", Cli::command().render_version());
+            Ok(())
         }
     }?;
     Ok(ExitCode::SUCCESS)
@@ -229,25 +201,21 @@ fn restart_process(variable: Option<(&str, String)>) -> anyhow::Result<()> {
 
 /// Whether the log should be hidden. This is the case if standard error is a terminal, and no flag,
 /// variable or config file sets the log's filter or format.
-fn should_hide_log(skiff: &ArgMatches) -> bool {
-    let Some((_, flags)) = skiff.subcommand() else { return false };
+fn should_hide_log(flags: &ArgMatches) -> bool {
     let is_default = |id: &str| flags.value_source(id) == Some(ValueSource::DefaultValue);
     io::stderr().is_terminal() && is_default("log") && is_default("log_format")
 }
 
 /// Sets up the log and runs a daemon. After the daemon has stopped, returns or restarts the
-/// process. If `is_quiet` is true, the log shows only warnings and errors.
+/// process. `log` is the log's filter.
 fn run_daemon(
-    common: &args::CommonArgs,
-    is_quiet: bool,
+    log: &str,
+    format: LogFormat,
     command: impl Future<Output = anyhow::Result<ExitOrRestart>>,
 ) -> anyhow::Result<()> {
     hidden_token::move_token_to_environment();
-    match (is_quiet, common.log_format.as_str()) {
-        (true, _) => log_to_stderr("warn", LogFormat::Problems),
-        (false, "json") => log_to_stderr(&common.log, LogFormat::Json),
-        (false, _) => log_to_stderr(&common.log, LogFormat::Lines),
-    }?;
+    let filter = if matches!(format, LogFormat::Problems) { "warn" } else { log };
+    log_to_stderr(filter, format)?;
     if let Err(error) = skiff_agent::oom_score::protect() {
         tracing::debug!(
             %error,
@@ -303,7 +271,15 @@ fn block_on_boxed<T>(command: LocalBoxFuture<'_, anyhow::Result<T>>) -> anyhow::
 enum LogFormat {
     Lines,
     Json,
+    /// Only warnings and errors, for a user at a terminal.
     Problems,
+}
+
+impl LogFormat {
+    /// Returns the format that `--log-format` selects.
+    fn of(common: &CommonArgs) -> Self {
+        if common.log_format == "json" { Self::Json } else { Self::Lines }
+    }
 }
 
 /// Sends the log to standard error, because standard output is reserved for a command's results.

@@ -9,10 +9,12 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::ArgMatches;
+use clap::{ArgMatches, Subcommand as _};
 use nix::unistd::{AccessFlags, access};
 use skiff_apiserver::pki::kubeconfig;
 use skiff_util::advice::{DATA_DIR, LAB_DIR, Scope, quote};
+
+use super::commands::repair::RepairCommand;
 
 /// The names of the commands that use this machine's own data directory. If a message suggests one
 /// of these commands, the current `--data-dir` may be added to the suggestion.
@@ -78,7 +80,9 @@ pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
         // Add no `--data-dir` to the commands that the repair subcommands of `skiff member`
         // suggest. Those suggestions already have the flag, unless they must run on another
         // machine.
-        "member" if super::commands::repair::is_repair_subcommand(flags) => Vec::new(),
+        "member" if flags.subcommand_name().is_some_and(RepairCommand::has_subcommand) => {
+            Vec::new()
+        }
         // On a node, `skiff check` suggests commands that must run on a master. Do not add this
         // node's `--data-dir` to them, because the master uses its own data directory.
         "check" if !super::access::is_master_dir(dir) => Vec::new(),

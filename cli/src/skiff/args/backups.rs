@@ -23,27 +23,27 @@ const TWICE_A_DAY: &str = "0 3,15 * * *";
 
 /// The flags that configure a master's scheduled backups.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
-pub struct ScheduledBackupArgs {
+pub(crate) struct ScheduledBackupArgs {
     /// Make backups on a schedule [default: true, but a lab needs one of the backup flags]
     ///
     /// --backups=false turns all scheduled backups off, whatever the other backup flags say.
     #[arg(long, value_name = "BOOL", env = SWITCH_VARIABLE, num_args = 0..=1,
           default_missing_value = "true", hide_possible_values = true)]
-    pub backups: Option<bool>,
+    pub(crate) backups: Option<bool>,
     /// Directory for the scheduled backups [default: `backups` in the data directory]
     #[arg(long, value_name = "DIR", env = "SKIFF_BACKUP_DIR")]
-    pub backup_dir: Option<PathBuf>,
+    pub(crate) backup_dir: Option<PathBuf>,
     /// Schedule of the backups, written as in a CronJob [default: at 03:00, and with --backup-dir
     /// also at 15:00]
     #[arg(long, value_name = "CRON", env = "SKIFF_BACKUP_SCHEDULE", value_parser = parse_schedule)]
-    pub backup_schedule: Option<Schedule>,
+    pub(crate) backup_schedule: Option<Schedule>,
     /// Number of backups without volumes that each master keeps [default: 14]
     #[arg(long, value_name = "N", env = "SKIFF_BACKUP_KEEP",
           value_parser = value_parser!(u16).range(1..))]
-    pub backup_keep: Option<u16>,
+    pub(crate) backup_keep: Option<u16>,
     /// Number of backups with volumes that each master keeps; 0 leaves the volumes out [default: 3]
     #[arg(long, value_name = "N", env = "SKIFF_BACKUP_VOLUMES")]
-    pub backup_volumes: Option<u16>,
+    pub(crate) backup_volumes: Option<u16>,
 }
 
 /// The scheduled backups that a master makes.

@@ -29,7 +29,7 @@ use super::Cli;
 
 /// Adds the entries of the config file to the arguments, if the command has the flag `--config`.
 /// The file is given by that flag or by `SKIFF_CONFIG`. Also merges the lists of repeated flags.
-pub fn expand(arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
+pub(crate) fn expand(arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
     let skiff = Cli::command();
     let arguments = merge_repeated_lists(arguments, &skiff);
     let name = subcommand_index(&arguments).and_then(|place| arguments[place].to_str());
@@ -53,7 +53,7 @@ pub fn expand(arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
 /// Merges the lists of a repeated flag into its last occurrence, because clap uses only the last
 /// occurrence. A later item replaces an earlier item with the same key, and an empty list discards
 /// all earlier items. The config file's list is not merged, so the command line still replaces it.
-pub(crate) fn merge_repeated_lists(mut arguments: Vec<OsString>, skiff: &Command) -> Vec<OsString> {
+fn merge_repeated_lists(mut arguments: Vec<OsString>, skiff: &Command) -> Vec<OsString> {
     let key = |item: &str| item.split(['=', '<']).next().map(|key| key.trim().to_owned());
     let flags = skiff.find_subcommand("up").into_iter().flat_map(Command::get_arguments);
     let lists = flags.filter(|flag| {
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_take_text_keep_the_values_of_earlier_releases() {
+    fn flags_that_take_text_get_values_as_they_are_written() {
         let skiff = Cli::command();
         let up = skiff.find_subcommand("up").unwrap();
         let kept = ["yes", "on", "N", "0440", "-010", "08", "1_000", "0X1f", "2001-12-14", "1.0"];

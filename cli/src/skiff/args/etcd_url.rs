@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::str::FromStr;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use skiff_store::EtcdTls;
 
 use super::StoreArgs;
@@ -13,13 +13,13 @@ const DEFAULT_PORT: u16 = 2379;
 
 /// The addresses of the members of an etcd cluster, each as `HOST:PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EtcdUrl(Vec<String>);
+pub(crate) struct EtcdUrl(Vec<String>);
 
 impl FromStr for EtcdUrl {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not etcd://HOST[:PORT][,HOST[:PORT]…]");
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        let wrong = || anyhow!("{text:?} is not etcd://HOST[:PORT][,HOST[:PORT]…]");
         let hosts = text.strip_prefix("etcd://").ok_or_else(wrong)?.trim_end_matches('/');
         let endpoints = hosts.split(',').map(parse_endpoint).collect::<Option<_>>();
         endpoints.map(Self).ok_or_else(wrong)

@@ -1,60 +1,95 @@
-//! Additional commands and flags of `skiff lab`.
+//! The commands and flags of `skiff lab`.
 
-use clap::{Arg, Args, Command, Subcommand};
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
 use skiff_diagnosis::slow::PARTS;
 
-use super::Machines;
+use super::backups::ScheduledBackupArgs;
+use super::without::WithoutArgs;
+use super::{LAB_DIR, RangeArgs};
 
-/// The name of the flag `lab up --outside`.
-pub(crate) const OUTSIDE: &str = "outside";
-
-pub(crate) fn outside_network_access_flag() -> Arg {
-    let flag = Arg::new(OUTSIDE).long(OUTSIDE).value_name("BOOL").env("SKIFF_OUTSIDE");
-    flag.num_args(0..=1).default_missing_value("true").value_parser(clap::value_parser!(bool)).help(
-        "Let machines and pods use the host's network access and DNS servers [default: \
-         unchanged; false for a new lab]",
-    )
+/// The arguments of `skiff lab`.
+#[derive(Debug, Args)]
+pub(crate) struct LabArgs {
+    /// The subcommand of `skiff lab` that the user has chosen.
+    #[command(subcommand)]
+    pub(crate) command: LabCommand,
+    /// The lab's directory
+    #[arg(
+        long,
+        global = true,
+        value_name = "DIR",
+        env = "SKIFF_LAB_DIR",
+        default_value = LAB_DIR
+    )]
+    pub(crate) dir: PathBuf,
 }
 
-/// The name of the flag `lab up --api-port`.
-pub(crate) const API_PORT: &str = "api-port";
-
-/// Defines the flag `lab up --api-port`. The flag has no environment variable, because
-/// `SKIFF_API_PORT` sets the port of this machine's own master.
-pub(crate) fn api_port_flag() -> Arg {
-    let flag = Arg::new(API_PORT).long(API_PORT).value_name("PORT");
-    flag.value_parser(clap::value_parser!(u16).range(1..)).help(
-        "Port on 127.0.0.1 at which the lab serves its API [default: unchanged; a free port \
-         for a new lab]",
-    )
-}
-
-/// The name of the flag `lab up --master-nodes`.
-pub(crate) const MASTER_NODES: &str = "master-nodes";
-
-pub(crate) fn master_nodes_flag() -> Arg {
-    let flag = Arg::new(MASTER_NODES).long(MASTER_NODES).env("SKIFF_MASTER_NODES");
-    flag.action(clap::ArgAction::SetTrue).help(
-        "Also register the masters as Nodes, with the control-plane taint; the lab keeps \
-         this setting",
-    )
-}
-
-/// The name of the flag `lab up --share`.
-pub(crate) const SHARE: &str = "share";
-
-pub(crate) fn share_flag() -> Arg {
-    let flag = Arg::new(SHARE).long(SHARE).value_name("PATH").env("SKIFF_SHARE");
-    let flag = flag.action(clap::ArgAction::Append).value_delimiter(',');
-    flag.value_parser(clap::value_parser!(std::path::PathBuf)).help(
-        "Let hostPath and local volumes use this real directory or file of the host; the lab keeps \
-         the list, and `none` clears it [default: each node has its own files]",
-    )
-}
-
-/// Additional subcommands of `skiff lab`, which act on an existing lab.
+/// The commands of `skiff lab`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum AdditionalLabCommand {
+pub(crate) enum LabCommand {
+    /// Start a cluster in which each machine is a network namespace
+    Up(Box<LabUpArgs>),
+    /// Show the lab's machines and their state
+    Status {
+        /// Print JSON instead of a table
+        #[arg(short, long, value_parser = ["json"])]
+        output: Option<String>,
+    },
+    /// Run a command in a machine's network namespace
+    ///
+    /// The command gets the environment variables SKIFF_LAB_MACHINE, SKIFF_LAB_ADDRESS,
+    /// SKIFF_LAB_KUBECONFIG, SKIFF_LAB_DOCKER_SOCKET and SKIFF_LAB_CONTAINER_LABEL. KUBECONFIG also
+    /// names a kubeconfig that works on the machine, unless you have set it to a file of your own.
+    Exec {
+        /// Name of a machine, such as node-1
+        name: String,
+        /// The command to run and its arguments, given after `--`
+        #[arg(required = true, last = true)]
+        command: Vec<std::ffi::OsString>,
+    },
+    /// Kill the Skiff processes of machines, or cut the machines' power
+    Kill {
+        #[command(flatten)]
+        machines: Machines,
+        /// Simulate a power cut: also kill the containers, and answer no packets
+        #[arg(long)]
+        power: bool,
+    },
+    /// Stop the Skiff processes of machines cleanly
+    Stop(Machines),
+    /// Start stopped, killed or vacant machines again, with the data that they had
+    ///
+    /// On a vacant machine, this first ends the programs that `skiff lab exec` has started, and
+    /// removes their containers, routes and nftables rules.
+    Start(Machines),
+    /// Cut machines off from the rest of the lab; they can still reach each other
+    Partition(Machines),
+    /// Reconnect all machines after a partition
+    Heal,
+    /// Write a Vagrant project with the lab's machines, labels and objects
+    Export {
+        /// The format of the exported project
+        #[arg(value_parser = ["vagrant"])]
+        format: String,
+        /// The folder to create for the project
+        #[arg(default_value = "skiff-vagrant")]
+        folder: PathBuf,
+    },
+    /// Remove the lab, and erase its volumes and saved states
+    Down,
+    /// Forward the lab's loopback port to the masters (started by `up`)
+    ///
+    /// This is an internal command, which `skiff lab up` runs as a background process.
+    #[command(hide = true)]
+    Front,
+    /// Run the hollow nodes (started by `up`)
+    ///
+    /// Hollow nodes are simulated nodes that run no containers. `skiff lab up` runs this internal
+    /// command as a background process.
+    #[command(hide = true)]
+    Hollow,
     /// Pause the scheduler, controllers or agents, to follow them step by step
     Pause {
         /// The components to pause [default: all]
@@ -140,6 +175,63 @@ pub(crate) enum AdditionalLabCommand {
     },
 }
 
+/// The arguments of `skiff lab up`.
+#[derive(Debug, Args)]
+pub(crate) struct LabUpArgs {
+    /// Number of masters
+    ///
+    /// For an existing lab, you can only increase the number. To remove a master, use
+    /// `skiff lab remove`.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) masters: u32,
+    /// Number of nodes [default: 3, or 0 with --hollow]
+    #[arg(long)]
+    pub(crate) nodes: Option<u32>,
+    /// Number of hollow nodes, which report their pods as running but run nothing
+    #[arg(long, default_value_t = 0)]
+    pub(crate) hollow: u32,
+    /// Path of Docker's socket [default: the lab's current setting, or the host's socket]
+    ///
+    /// Skiff replaces {node} in the path with each node's name, so that each node can use a
+    /// separate Docker daemon.
+    #[arg(long, value_name = "PATH", env = "SKIFF_DOCKER_SOCKET")]
+    pub(crate) docker_socket: Option<String>,
+    /// The flags that set the address ranges of pods and Services.
+    #[command(flatten)]
+    pub(crate) ranges: RangeArgs,
+    /// The flags that configure the masters' scheduled backups. The lab keeps these settings.
+    #[command(flatten)]
+    pub(crate) backups: ScheduledBackupArgs,
+    /// The flag that leaves out the scheduler or controllers. The lab keeps this setting.
+    #[command(flatten)]
+    pub(crate) without: WithoutArgs,
+    /// Let machines and pods use the host's network access and DNS servers [default: unchanged;
+    /// false for a new lab]
+    #[arg(long, value_name = "BOOL", env = "SKIFF_OUTSIDE", num_args = 0..=1,
+          default_missing_value = "true")]
+    pub(crate) outside: Option<bool>,
+    /// Port on 127.0.0.1 at which the lab serves its API [default: unchanged; a free port for a new
+    /// lab]
+    // This flag has no variable, because `SKIFF_API_PORT` sets the port of the host's own master.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) api_port: Option<u16>,
+    /// Also register the masters as Nodes, with the control-plane taint; the lab keeps this setting
+    #[arg(long, env = "SKIFF_MASTER_NODES")]
+    pub(crate) master_nodes: bool,
+    /// Let hostPath and local volumes use this real directory or file of the host; the lab keeps
+    /// the list, and `none` clears it [default: each node has its own files]
+    #[arg(long, value_name = "PATH", env = "SKIFF_SHARE", value_delimiter = ',')]
+    pub(crate) share: Vec<PathBuf>,
+}
+
+/// The machines on which a command of `skiff lab` acts.
+#[derive(Debug, Args)]
+pub(crate) struct Machines {
+    /// Names of machines, as `skiff lab status` shows them
+    #[arg(required = true)]
+    pub(crate) names: Vec<String>,
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct OpenArgs {
     /// What to open: NAME, service/NAME, ingress/NAME, gateway/NAME or `dashboard` [default: open
@@ -180,12 +272,4 @@ pub(crate) struct SavedStateNameArg {
     /// restores.
     #[arg(default_value = "default", value_parser = skiff_lab::saved::check_name)]
     pub(crate) name: String,
-}
-
-/// Returns the subcommands in `AdditionalLabCommand`. The man page lists them after the subcommands in
-/// `LabCommand`.
-pub(crate) fn additional_commands() -> Vec<Command> {
-    let lab = AdditionalLabCommand::augment_subcommands(Command::new("lab"));
-    let subcommands = lab.get_subcommands().zip(100..);
-    subcommands.map(|(command, position)| command.clone().display_order(position)).collect()
 }

@@ -16,38 +16,38 @@ use skiff_api::quantity::Quantity;
 const RESERVABLE_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
 /// Maps the name of a resource, such as `cpu`, to an amount.
-pub type Amounts = BTreeMap<String, Quantity>;
+pub(crate) type Amounts = BTreeMap<String, Quantity>;
 
 /// The flags that specify how a node shares the machine's resources with its pods.
 #[derive(Debug, Clone, Args)]
-pub struct ResourceArgs {
+pub(crate) struct ResourceArgs {
     /// Maximum number of pods on the node
     #[arg(long, value_name = "N", env = "SKIFF_MAX_PODS", default_value_t = 110,
           value_parser = clap::value_parser!(u32).range(1..))]
-    pub max_pods: u32,
+    pub(crate) max_pods: u32,
     /// Maximum number of processes in each pod, or -1 for no limit
     ///
     /// Without this flag, pods have no limit, but each container may use a quarter of the machine's
     /// maximum number of processes.
     #[arg(long, value_name = "N", env = "SKIFF_POD_MAX_PIDS", value_parser = parse_pid_limit,
           allow_negative_numbers = true)]
-    pub pod_max_pids: Option<i64>,
+    pub(crate) pod_max_pids: Option<i64>,
     /// Extended resources that the node offers, such as example.com/dongle=4
     #[arg(long, value_name = "NAME=N,…", env = "SKIFF_EXTENDED_RESOURCE", value_delimiter = ',',
           value_parser = parse_extended_resource)]
-    pub extended_resource: Vec<(String, String)>,
+    pub(crate) extended_resource: Vec<(String, String)>,
     /// Resources reserved for the operating system, such as cpu=100m,memory=200Mi
     ///
     /// Pods cannot use these resources.
     #[arg(long, value_name = "NAME=AMOUNT,…", env = "SKIFF_SYSTEM_RESERVED",
           value_parser = parse_amounts)]
-    pub system_reserved: Option<Amounts>,
+    pub(crate) system_reserved: Option<Amounts>,
     /// Resources reserved for Skiff and Docker, such as cpu=100m,memory=200Mi
     ///
     /// Pods cannot use these resources.
     #[arg(long, value_name = "NAME=AMOUNT,…", env = "SKIFF_KUBE_RESERVED",
           value_parser = parse_amounts)]
-    pub kube_reserved: Option<Amounts>,
+    pub(crate) kube_reserved: Option<Amounts>,
     /// Evict pods immediately if a free resource falls below its threshold, such as
     /// `memory.available<100Mi`
     ///
@@ -55,17 +55,17 @@ pub struct ResourceArgs {
     /// of inodes and process ids. This flag replaces all default thresholds, and an empty value
     /// turns them off.
     #[arg(long, value_name = "SIGNAL<AMOUNT,…", env = "SKIFF_EVICTION_HARD", value_parser = read_thresholds)]
-    pub eviction_hard: Option<Bounds>,
+    pub(crate) eviction_hard: Option<Bounds>,
     /// Evict pods if a free resource stays below its threshold for a grace period
     ///
     /// Each threshold needs a grace period in --eviction-soft-grace-period.
     #[arg(long, value_name = "SIGNAL<AMOUNT,…", env = "SKIFF_EVICTION_SOFT", value_parser = read_thresholds)]
-    pub eviction_soft: Option<Bounds>,
+    pub(crate) eviction_soft: Option<Bounds>,
     /// How long a resource may stay below its --eviction-soft threshold, such as
     /// memory.available=1m30s
     #[arg(long, value_name = "SIGNAL=DURATION,…", env = "SKIFF_EVICTION_SOFT_GRACE_PERIOD",
           value_parser = read_graces)]
-    pub eviction_soft_grace_period: Option<Graces>,
+    pub(crate) eviction_soft_grace_period: Option<Graces>,
     /// Maximum number of seconds that a pod gets to exit when a soft threshold evicts it
     ///
     /// If you set -1, each pod gets the grace period from its own spec.
@@ -76,70 +76,70 @@ pub struct ResourceArgs {
         default_value_t = 0,
         allow_negative_numbers = true
     )]
-    pub eviction_max_pod_grace_period: i64,
+    pub(crate) eviction_max_pod_grace_period: i64,
     /// Additional amount above an eviction threshold that must be free before the shortage is over
     ///
     /// For example, assume that pods are evicted when less than 100Mi of memory is free. With
     /// memory.available=50Mi, the eviction then continues until 150Mi is free.
     #[arg(long, value_name = "SIGNAL=AMOUNT,…", env = "SKIFF_EVICTION_MINIMUM_RECLAIM",
           value_parser = read_reclaims)]
-    pub eviction_minimum_reclaim: Option<Bounds>,
+    pub(crate) eviction_minimum_reclaim: Option<Bounds>,
     /// How long the node keeps a condition such as MemoryPressure after the shortage is over
     #[arg(long, value_name = "DURATION", env = "SKIFF_EVICTION_PRESSURE_TRANSITION_PERIOD",
           default_value = "5m", value_parser = read_duration)]
-    pub eviction_pressure_transition_period: Duration,
+    pub(crate) eviction_pressure_transition_period: Duration,
     /// Disk usage in percent at which Skiff starts to delete its unused images
     ///
     /// If you set 100, Skiff deletes images only under disk pressure.
     #[arg(long, value_name = "PERCENT", env = "SKIFF_IMAGE_GC_HIGH_THRESHOLD", default_value_t = 85,
           value_parser = clap::value_parser!(u8).range(0..=100))]
-    pub image_gc_high_threshold: u8,
+    pub(crate) image_gc_high_threshold: u8,
     /// Disk usage in percent at which Skiff stops deleting unused images
     #[arg(long, value_name = "PERCENT", env = "SKIFF_IMAGE_GC_LOW_THRESHOLD", default_value_t = 80,
           value_parser = clap::value_parser!(u8).range(0..=100))]
-    pub image_gc_low_threshold: u8,
+    pub(crate) image_gc_low_threshold: u8,
     /// Minimum time for which an image must be unused before Skiff may delete it
     #[arg(long, value_name = "DURATION", env = "SKIFF_MINIMUM_IMAGE_TTL_DURATION",
           default_value = "2m", value_parser = read_duration)]
-    pub minimum_image_ttl_duration: Duration,
+    pub(crate) minimum_image_ttl_duration: Duration,
     /// Directory below which the node reads hardware data from proc and sys; only for tests
     #[arg(long, value_name = "DIR", env = "SKIFF_HARDWARE_ROOT", default_value = "/", hide = true)]
-    pub hardware_root: std::path::PathBuf,
+    pub(crate) hardware_root: std::path::PathBuf,
 }
 
 impl ResourceArgs {
     /// Checks that the flags can be combined. The error explains how to fix them.
-    pub fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
         let high = self.image_gc_high_threshold;
         let low = self.image_gc_low_threshold;
         if low >= high {
-            return Err(format!(
+            bail!(
                 "--image-gc-low-threshold {low} is not below --image-gc-high-threshold {high}; \
                  Skiff deletes images from the high threshold down to the low one, so choose a \
                  lower value"
-            ));
+            );
         }
         let Thresholds { soft, soft_grace, .. } = self.thresholds();
         if let Some(signal) = soft.keys().find(|signal| !soft_grace.contains_key(*signal)) {
             let name = signal.name();
-            return Err(format!(
+            bail!(
                 "--eviction-soft {name} has no grace period; add --eviction-soft-grace-period \
                  {name}=1m30s"
-            ));
+            );
         }
         if let Some(signal) = soft_grace.keys().find(|signal| !soft.contains_key(*signal)) {
             let name = signal.name();
-            return Err(format!(
+            bail!(
                 "--eviction-soft-grace-period {name} has no threshold; add --eviction-soft \
                  '{name}<AMOUNT' to set one. Or, if you do not need this grace period, leave it \
                  out"
-            ));
+            );
         }
         Ok(())
     }
 
     /// Returns the eviction thresholds that the flags specify.
-    pub fn thresholds(&self) -> Thresholds {
+    pub(crate) fn thresholds(&self) -> Thresholds {
         let default = Thresholds::default();
         Thresholds {
             hard: self.eviction_hard.clone().unwrap_or(default.hard),
@@ -152,7 +152,7 @@ impl ResourceArgs {
     }
 
     /// Returns the thresholds for image garbage collection that the flags specify.
-    pub fn image_gc(&self) -> GcThresholds {
+    pub(crate) fn image_gc(&self) -> GcThresholds {
         GcThresholds {
             high_percent: self.image_gc_high_threshold,
             low_percent: self.image_gc_low_threshold,
@@ -162,7 +162,7 @@ impl ResourceArgs {
 
     /// Returns the resources that pods cannot use, which are the sum of `--system-reserved` and
     /// `--kube-reserved`.
-    pub fn reserved(&self) -> Amounts {
+    pub(crate) fn reserved(&self) -> Amounts {
         let mut totals = Amounts::new();
         for (name, amount) in self.system_reserved.iter().chain(&self.kube_reserved).flatten() {
             let total = totals.remove(name).unwrap_or_else(|| Quantity::from_units(0));
@@ -227,10 +227,9 @@ mod tests {
     use super::*;
     use crate::skiff::args::{Cli, Command};
 
-    fn parse_resource_flags(flags: &[&str]) -> Result<ResourceArgs, String> {
+    fn parse_resource_flags(flags: &[&str]) -> anyhow::Result<ResourceArgs> {
         let arguments = ["skiff", "up"].iter().chain(flags);
-        let parsed = Cli::try_parse_from(arguments).map_err(|error| error.to_string())?;
-        let Command::Up(args) = parsed.command else { return Err("not up".into()) };
+        let Command::Up(args) = Cli::try_parse_from(arguments)?.command else { bail!("not up") };
         args.node.resources.check().map(|()| args.node.resources)
     }
 
@@ -299,7 +298,7 @@ mod tests {
             ("--extended-resource=example.com/dongle=1.5", "--extended-resource", "whole number"),
         ];
         for (flag, named, fix) in cases {
-            let error = parse_resource_flags(&[flag]).unwrap_err();
+            let error = parse_resource_flags(&[flag]).unwrap_err().to_string();
             assert!(error.contains(named) && error.contains(fix), "{flag}: {error}");
         }
     }

@@ -10,20 +10,20 @@ use super::parse_duration;
 
 /// The flags that specify how long pods get to exit when the machine shuts down.
 #[derive(Debug, Clone, Args)]
-pub struct ShutdownArgs {
+pub(crate) struct ShutdownArgs {
     /// Time that pods get to exit when the machine shuts down
     ///
     /// If the time is 0s, the agent does not terminate the pods, and Docker stops their containers.
     #[arg(long, value_name = "DURATION", env = "SKIFF_SHUTDOWN_GRACE_PERIOD",
           default_value = "0s", value_parser = parse_duration)]
-    pub shutdown_grace_period: Duration,
+    pub(crate) shutdown_grace_period: Duration,
     /// The last part of --shutdown-grace-period, which is reserved for critical pods
     ///
     /// When the machine shuts down, ordinary pods are stopped first. Critical pods then get this
     /// much time to exit. A pod is critical if its priority is 2000000000 or higher.
     #[arg(long, value_name = "DURATION", env = "SKIFF_SHUTDOWN_GRACE_PERIOD_CRITICAL_PODS",
           default_value = "0s", value_parser = parse_duration)]
-    pub shutdown_grace_period_critical_pods: Duration,
+    pub(crate) shutdown_grace_period_critical_pods: Duration,
     /// Shutdown grace periods by pod priority, such as 0=20s,1000=10s
     ///
     /// Each entry gives the lowest priority to which its grace period applies. This flag cannot be
@@ -32,13 +32,13 @@ pub struct ShutdownArgs {
           value_parser = parse_priority_and_grace,
           env = "SKIFF_SHUTDOWN_GRACE_PERIOD_BY_POD_PRIORITY",
           conflicts_with_all = ["shutdown_grace_period", "shutdown_grace_period_critical_pods"])]
-    pub shutdown_grace_period_by_pod_priority: Vec<Rank>,
+    pub(crate) shutdown_grace_period_by_pod_priority: Vec<Rank>,
 }
 
 impl ShutdownArgs {
     /// Returns the grace periods that the flags specify, or an error if the flags contradict each
     /// other.
-    pub fn periods(&self) -> Result<GracePeriods, GraceError> {
+    pub(crate) fn periods(&self) -> Result<GracePeriods, GraceError> {
         if self.shutdown_grace_period_by_pod_priority.is_empty() {
             let critical = self.shutdown_grace_period_critical_pods;
             return GracePeriods::new(self.shutdown_grace_period, critical);
@@ -66,7 +66,7 @@ mod tests {
     fn parse_grace_periods(flags: &[&str]) -> Result<GracePeriods, String> {
         let typed = ["skiff", "up"].iter().chain(flags);
         let cli = Cli::try_parse_from(typed).map_err(|error| error.kind().to_string())?;
-        cli.check()?;
+        cli.check().map_err(|error| error.to_string())?;
         let Command::Up(args) = cli.command else { return Err("another command".into()) };
         args.node.shutdown.periods().map_err(|error| error.to_string())
     }

@@ -1,6 +1,6 @@
 //! `skiff agent`: joins an existing cluster through one of its masters, and runs a node.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 
 use anyhow::{Context, bail};
 use futures::FutureExt as _;
@@ -12,7 +12,6 @@ use skiff_lifecycle::ranges::Ranges;
 use tokio_util::sync::CancellationToken;
 
 use crate::skiff::args::AgentArgs;
-use crate::skiff::args::container::ContainerOptions;
 use crate::skiff::node::cluster_identity::NodeClusterMembership;
 use crate::skiff::node::{self, name, ready};
 use crate::skiff::preflight::{self, overlaps, reachability};
@@ -22,17 +21,11 @@ use crate::skiff::supervise::{ExitOrRestart, Supervisor};
 const DEFAULT_PORT: u16 = 6443;
 
 /// Joins the cluster if this machine has not joined yet, and runs a node until it is stopped.
-pub(crate) async fn run(
-    args: AgentArgs,
-    bind: Option<IpAddr>,
-    options: ContainerOptions,
-) -> anyhow::Result<ExitOrRestart> {
+pub(crate) async fn run(args: AgentArgs) -> anyhow::Result<ExitOrRestart> {
     // Run all checks before anything on this machine is changed.
     preflight::require_root("skiff agent")?;
     preflight::require_unused_data_dir(&args.common.data_dir)?;
-    let lock =
-        preflight::check_node_and_lock_namespace(&args.node, &options, bind, &args.common.data_dir)
-            .await?;
+    let lock = preflight::check_node_and_lock_namespace(&args.node, &args.common).await?;
     let servers = usable_master_addresses(
         &args.server,
         cluster_settings::remembered_masters(&args.common.data_dir),
@@ -51,7 +44,7 @@ pub(crate) async fn run(
         None => address::for_node(server)?.into(),
     };
     advertised::warn_if_useless(known_ips.primary());
-    crate::skiff::args::master::warn_if_not_listening_on(bind, known_ips.primary());
+    preflight::warn_if_not_listening_on(args.common.bind_address, known_ips.primary());
     let rerouted = address::rerouted(known_ips.primary(), server);
     let name = name::choose_node_name(&args.node, &args.common.data_dir).await?;
     let data_dir = preflight::LockedDataDir::create_and_lock(&args.common.data_dir)?;
@@ -126,7 +119,7 @@ pub(crate) async fn run(
     let renewal = async move { Err(joined.renewal.keep_valid().await.into()) };
     supervisor.spawn_cancellable("certificate renewal", renewal);
     let ips = address::of_node(known_ips, cluster.info.cluster_cidr)?;
-    let machine = node::NodeMachine { lock, name: name.clone(), ips, bind, options, issuer: None };
+    let machine = node::NodeMachine { lock, name: name.clone(), ips, issuer: None };
     let mut proxied = node::start_agent_and_proxy(
         machine,
         &data_dir.path,

@@ -10,7 +10,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Flags of `skiff gateway`.
 #[derive(Debug, Args)]
-pub struct GatewayArgs {
+pub(crate) struct GatewayArgs {
     /// Addresses of this node, one for each IP family
     #[arg(
         long,
@@ -19,25 +19,25 @@ pub struct GatewayArgs {
         value_delimiter = ',',
         required = true
     )]
-    pub address: Vec<IpAddr>,
+    pub(crate) address: Vec<IpAddr>,
     /// Name of this pod; if it is not set, the gateway writes no status
     ///
     /// This is the pod in which the gateway runs. The status is the `status` field of objects such
     /// as Ingresses and Gateways.
     #[arg(long, value_name = "NAME", env = "SKIFF_POD_NAME")]
-    pub pod_name: Option<String>,
+    pub(crate) pod_name: Option<String>,
     /// Token that protects the admin port; if it is not set, the port stays closed
     #[arg(long, env = "SKIFF_GATEWAY_TOKEN", hide_env_values = true)]
-    pub token: Option<String>,
+    pub(crate) token: Option<String>,
     /// Kubeconfig with a client certificate [default: the pod's ServiceAccount]
     #[arg(long, value_name = "FILE")]
-    pub kubeconfig: Option<PathBuf>,
+    pub(crate) kubeconfig: Option<PathBuf>,
     /// Do not log requests
     #[arg(long, env = "SKIFF_NO_ACCESS_LOG")]
-    pub no_access_log: bool,
+    pub(crate) no_access_log: bool,
     /// Log level, either for everything or for each module
     #[arg(long, value_name = "FILTER", env = "SKIFF_LOG", default_value = "info")]
-    pub log: String,
+    pub(crate) log: String,
 }
 
 /// Runs the gateway until the process receives SIGTERM or Ctrl-C.

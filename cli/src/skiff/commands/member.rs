@@ -12,7 +12,7 @@ use skiff_lifecycle::peers;
 
 use super::token;
 use crate::skiff::access;
-use crate::skiff::args::{MemberArgs, MemberCommand};
+use crate::skiff::args::MembershipCommand;
 
 /// How long to wait for a master's response. A master responds even if its Raft group has no
 /// leader.
@@ -28,17 +28,16 @@ pub(super) const NO_QUORUM_ADVICE: &str = "this master has no quorum; start the 
      `skiff member set-address ID=ADDRESS`";
 
 /// Lists or changes the masters through the API of the master on this machine.
-pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
-    let dir = &args.master.data_dir;
+pub(crate) async fn run(command: MembershipCommand, dir: &Path) -> anyhow::Result<()> {
     let client = access::admin_client(dir)?;
-    match args.command {
-        MemberCommand::List => print!(
+    match command {
+        MembershipCommand::List => print!(
             "{}",
             format_member_table(&need_built_in_store(
                 send_members_request(&client, "GET", "").await?
             )?)
         ),
-        MemberCommand::Add => {
+        MembershipCommand::Add => {
             need_built_in_store(send_members_request(&client, "GET", "").await?)?;
             let pin = access::ca_certificate_hash(dir)?;
             let ttl = join::DEFAULT_TTL;
@@ -56,12 +55,12 @@ pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
             );
             println!("  {}", join_command(&client, Purpose::Master, &new_token.to_string()).await);
         }
-        MemberCommand::Remove { id } => {
+        MembershipCommand::Remove { id } => {
             eprintln!("skiff: removing master {id} from the cluster in {}", dir.display());
             change_membership(&client, "DELETE", &format!("/{id}")).await?;
             println!("skiff: master {id} is removed");
         }
-        MemberCommand::Promote { id } => {
+        MembershipCommand::Promote { id } => {
             change_membership(&client, "POST", &format!("/{id}/promote")).await?;
             println!("skiff: master {id} has a vote now");
         }

@@ -3,12 +3,11 @@
 use std::net::IpAddr;
 
 use anyhow::Context;
-use clap::Parser;
+use clap::Args;
 use skiff_mesh_node::Config;
 
-/// Run a node's mesh proxy; the cluster runs this in its own pods
-#[derive(Debug, Parser)]
-#[command(name = "mesh")]
+/// Flags of `skiff mesh`.
+#[derive(Debug, Args)]
 pub(crate) struct MeshArgs {
     /// Addresses of this node, one for each IP family
     #[arg(

@@ -4,7 +4,7 @@ pub(crate) mod agent;
 pub(crate) mod backup;
 pub(crate) mod check;
 pub(crate) mod down;
-pub mod gateway;
+pub(crate) mod gateway;
 pub(crate) mod install;
 pub(crate) mod key;
 pub(crate) mod kubeconfig;

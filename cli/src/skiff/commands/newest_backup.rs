@@ -1,11 +1,10 @@
 //! `skiff restore --volume` without a file: restores claims from the newest good backup on this
 //! machine that has them all.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use clap::ArgMatches;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
 use skiff_client::Api;
@@ -16,27 +15,25 @@ use super::backup::terminal_messages;
 use super::check::fetch_reports;
 use super::check::newest_copy::{self, BackupFile};
 use super::restore_volume;
+use crate::skiff::access;
+use crate::skiff::args::restore::RestoreArgs;
 use crate::skiff::certificates::format_time_between;
-use crate::skiff::{access, cluster_dir};
 
 /// A user who names no file expects last night's backup. So an older backup replaces files only if
 /// the user names it.
 const MAX_AGE_FOR_OVERWRITING: Duration = Duration::from_secs(48 * 3600);
 
-pub(crate) async fn restore_claims(flags: &ArgMatches) -> anyhow::Result<()> {
-    ensure!(flags.contains_id("volume"), "give a backup file, or --volume");
-    let request = restore_volume::read_request(flags)?;
-    let dir = match flags.get_one::<PathBuf>("data_dir") {
-        Some(dir) if !cluster_dir::is_data_dir_default(flags) => dir.clone(),
-        _ => cluster_dir::find_cluster_dir(),
-    };
-    let client = access::admin_client(&dir)?;
+pub(crate) async fn restore_claims(args: &RestoreArgs) -> anyhow::Result<()> {
+    ensure!(!args.claims.volume.is_empty(), "give a backup file, or --volume");
+    let request = restore_volume::read_request(&args.claims)?;
+    let dir = &args.data_dir;
+    let client = access::admin_client(dir)?;
     // A claim that is being deleted needs this protection most if it has no backup.
     claim::rescue_deleted_claims(&client, &request).await?;
 
     let reports = fetch_reports(&client).await.context("cannot ask the master for its backups")?;
     let wanted = Vec::from_iter(request.names.iter().map(|name| vec![name.clone()]));
-    let backup = newest_copy::find(&dir, &reports, &wanted).await.with_context(|| {
+    let backup = newest_copy::find(dir, &reports, &wanted).await.with_context(|| {
         format!(
             "this master knows no backup with files of {}; check that each name has the form \
              NAMESPACE/CLAIM, try another master, or name a backup file",
@@ -58,7 +55,7 @@ pub(crate) async fn restore_claims(flags: &ArgMatches) -> anyhow::Result<()> {
 
     let age = format_time_between(backup.time, now);
     (messages.say)(&format!("using the backup {file}, which is {age} old"));
-    restore_volume::restore_claims(&client, &catalog, &backup.path, &dir, &request).await
+    restore_volume::restore_claims(&client, &catalog, &backup.path, dir, &request).await
 }
 
 /// Fails if the user must name the `backup` in order to restore from it.

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use clap::{ArgMatches, Command, FromArgMatches as _, Subcommand};
+use clap::Subcommand;
 use skiff_lifecycle::repair::{self, ETCD_FLAGS, Master, Outcome, Rejoin};
 use skiff_util::ip::{Family, Ips};
 
 use super::install::{InstalledService, START_TIMEOUT};
-use crate::skiff::{access, cluster_dir, preflight};
+use crate::skiff::{access, preflight};
 
 /// The log filter for commands that repair a master, such as `skiff member recover`. It hides the
 /// store's log messages, because these commands describe the store's state themselves.
@@ -24,9 +24,9 @@ pub(crate) const LOG_FILTER: &str = "warn,skiff_store=off,raft_engine=off";
 /// because the master may get no quorum until the same command has run on the other masters, too.
 const SHORT_START_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The repair commands.
+/// The commands of `skiff member` that repair the master on this machine.
 #[derive(Debug, Subcommand)]
-enum MasterRepairCommand {
+pub(crate) enum RepairCommand {
     /// Set this master's data aside, and copy the data of the other masters
     Rejoin {
         /// A master to join, as https://HOST:PORT [default: the masters that this one knows]
@@ -52,27 +52,15 @@ enum MasterRepairCommand {
     },
 }
 
-pub(crate) fn repair_subcommands() -> Vec<Command> {
-    MasterRepairCommand::augment_subcommands(Command::new("member"))
-        .get_subcommands()
-        .cloned()
-        .collect()
-}
-
-/// Returns whether the given subcommand of `skiff member` is a repair.
-pub(crate) fn is_repair_subcommand(member: &ArgMatches) -> bool {
-    member.subcommand_name().is_some_and(MasterRepairCommand::has_subcommand)
-}
-
-pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
-    let dir = &find_master_data_dir_to_repair(member)?;
+pub(crate) async fn run(command: RepairCommand, data_dir: &Path) -> anyhow::Result<()> {
+    let dir = &reach_master_data_dir(data_dir)?;
     repair::need_master(dir)?;
     let installed = InstalledService::find_service_by_data_dir(dir)?;
     let flag = |name| installed.and_then(|service| service.flag_value(name));
     let mut changes = Vec::new();
     let mut timeout = START_TIMEOUT;
-    let has_stopped = match MasterRepairCommand::from_arg_matches(member)? {
-        MasterRepairCommand::Rejoin { urls, token, node_ip } => {
+    let has_stopped = match command {
+        RepairCommand::Rejoin { urls, token, node_ip } => {
             let ip_setting = flag("node-ip").or(flag("bind-address"));
             let configured_ips = ip_setting.and_then(|text| text.parse::<Ips>().ok());
             let ip = node_ip.or(configured_ips).map(|ips| {
@@ -92,10 +80,8 @@ pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
             changes.extend(node_ip.map(|ips| ("node-ip", Some(ips.to_string()))));
             apply_master_repair(dir, installed, async |master| rejoin.run(master).await).await?
         }
-        MasterRepairCommand::Recover => {
-            apply_master_repair(dir, installed, repair::recover).await?
-        }
-        MasterRepairCommand::SetAddress { addresses } => {
+        RepairCommand::Recover => apply_master_repair(dir, installed, repair::recover).await?,
+        RepairCommand::SetAddress { addresses } => {
             timeout = SHORT_START_TIMEOUT;
             changes.push(("peer", None));
             let this_master = addresses.iter().find(|(id, ..)| Some(*id) == repair::own_id(dir));
@@ -121,15 +107,13 @@ pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the data directory to repair: the one given with `--data-dir`, or else this machine's.
+/// Returns the absolute path of the data directory to repair.
 ///
 /// If the directory belongs to a master of a lab, this function does not return. It runs the
 /// command again on that simulated machine, because the other masters are reachable only from
 /// there.
-pub(super) fn find_master_data_dir_to_repair(flags: &ArgMatches) -> anyhow::Result<PathBuf> {
-    let given =
-        flags.get_one::<PathBuf>("data_dir").filter(|_| !cluster_dir::is_data_dir_default(flags));
-    let dir = std::path::absolute(given.cloned().unwrap_or_else(cluster_dir::machine_data_dir))?;
+pub(super) fn reach_master_data_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
+    let dir = std::path::absolute(data_dir)?;
     // Check the permissions first. Without them, every file would look damaged.
     dir.join("pki").try_exists().with_context(|| format!("cannot read {}", dir.display()))?;
     let Some(lab) = access::find_lab(&dir)? else { return Ok(dir) };

@@ -2,58 +2,23 @@
 //! also starts the master's service.
 
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, ensure};
-use clap::{Arg, ArgMatches, Args, Command, FromArgMatches as _};
 use skiff_lab::{Lab, Machine};
 use skiff_lifecycle::repair::{ETCD_FLAGS, KeySource, LabLayout, Restore, RestoredKeys};
 use skiff_util::advice::{DATA_DIR, quote};
 
 use super::install::{self, InstalledService, START_TIMEOUT};
 use super::repair;
-use crate::skiff::args::RestoreArgs;
+use crate::skiff::args::restore::RestoreArgs;
 
-/// More flags of `skiff restore`. They are not fields of `RestoreArgs`, because other crates
-/// construct that struct with a literal.
-#[derive(Debug, Args)]
-struct Flags {
-    /// Set the existing store aside, and restart the installed service
-    #[arg(long)]
-    replace: bool,
-    /// File with the recovery key, which decrypts the backup's keys and settings
-    #[arg(long, value_name = "KEY", conflicts_with = "pki")]
-    recovery_key: Option<PathBuf>,
-    /// Install and start the master's service, with the settings in the backup
-    #[arg(long)]
-    install: bool,
-    /// Replace the CA and all other keys; without the backup's key, the Secrets are lost
-    ///
-    /// Use this flag if the key is lost, or if a master was stolen. All kubeconfigs and tokens stop
-    /// working, and each node must join again with the command that the restore prints.
-    #[arg(long)]
-    new_keys: bool,
-}
-
-pub(crate) fn extra_flags() -> Vec<Arg> {
-    let command = Flags::augment_args(Command::new("restore"));
-    command
-        .get_arguments()
-        .map(|flag| flag.clone().conflicts_with_all(["list", "volume"]))
-        .collect()
-}
-
-/// Returns whether `skiff restore` acts on this machine's systemd service, which it does with
-/// `--replace` or `--install`. Without these flags, the command only creates files.
-pub(crate) fn uses_service(given: &ArgMatches) -> bool {
-    given.get_flag("replace") || given.get_flag("install")
-}
-
-pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Result<()> {
-    let flags = Flags::from_arg_matches(given)?;
-    let starts_service = uses_service(given);
+/// Restores the master in `args.data_dir` from the backup `file`.
+pub(crate) async fn run(file: &Path, args: &RestoreArgs) -> anyhow::Result<()> {
+    let flags = &args.master;
+    let starts_service = flags.uses_service();
     let dir = &if starts_service {
-        repair::find_master_data_dir_to_repair(given)?
+        repair::reach_master_data_dir(&args.data_dir)?
     } else {
         std::path::absolute(&args.data_dir)?
     };
@@ -71,8 +36,8 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
         _ => KeySource::Own,
     };
     let keys = if flags.new_keys { RestoredKeys::New } else { RestoredKeys::Original };
-    let restore = Restore::open(&args.file, source, keys, dir).await;
-    let mut restore = restore.with_context(|| format!("cannot restore {}", args.file.display()))?;
+    let restore = Restore::open(file, source, keys, dir).await;
+    let mut restore = restore.with_context(|| format!("cannot restore {}", file.display()))?;
     restore.replaces = flags.replace;
     restore.starts = starts_service;
     restore.lab = find_lab_layout(dir).filter(|_| flags.new_keys);

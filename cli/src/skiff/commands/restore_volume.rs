@@ -4,7 +4,6 @@
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use clap::{Arg, ArgAction, ArgMatches};
 use kube::Client;
 use skiff_lifecycle::backup::Catalog;
 use skiff_lifecycle::backup::claim::{self, Outcome, Request};
@@ -12,74 +11,26 @@ use skiff_util::files::progress::size;
 
 use super::backup::terminal_messages;
 use super::check::newest_copy::restore_command;
-use crate::skiff::args::RestoreArgs;
-use crate::skiff::{access, cluster_dir};
+use crate::skiff::access;
+use crate::skiff::args::restore::{RestoreArgs, RestoreClaimArgs};
 use crate::skiffctl::shared::output::align_columns;
 
-const LIST_FLAG: &str = "list";
-const VOLUME_FLAG: &str = "volume";
-const NODE_FLAG: &str = "node";
-const OVERWRITE_FLAG: &str = "overwrite";
-
-/// Builds the flags for listing and restoring claims. They are not fields of `RestoreArgs`, because
-/// other crates construct that struct with a literal.
-pub(crate) fn flags() -> [Arg; 4] {
-    let flag = |name| Arg::new(name).long(name);
-    [
-        flag(LIST_FLAG)
-            .action(ArgAction::SetTrue)
-            .conflicts_with_all([VOLUME_FLAG, NODE_FLAG, OVERWRITE_FLAG])
-            .help("Only list the claims in the backup; needs no cluster and no keys"),
-        flag(VOLUME_FLAG)
-            .value_name("NAMESPACE/CLAIM")
-            .action(ArgAction::Append)
-            .help("Only bring this claim, or pv/NAME, back into the running cluster")
-            .long_help(
-                "Only bring this claim, or pv/NAME, back into the running cluster\n\n\
-                 Repeat the flag to restore several claims from one backup. Their pods start only \
-                 when all of them are restored.",
-            ),
-        flag(NODE_FLAG).value_name("NODE").requires(VOLUME_FLAG).help(
-            "Node for the claim's files [default: its former node if ready, else a suitable \
-             node]",
-        ),
-        flag(OVERWRITE_FLAG)
-            .action(ArgAction::SetTrue)
-            .requires(VOLUME_FLAG)
-            .help("Delete the claim's existing files, so that the restored files replace them"),
-    ]
-}
-
-/// Returns whether `skiff restore` was given `--list`, `--volume`, `--node` or `--overwrite`. In
-/// that case the command works with the backup's volumes, and does not replace the store.
-pub(crate) fn has_volume_flag(flags: &ArgMatches) -> bool {
-    flags.get_flag(LIST_FLAG)
-        || flags.get_flag(OVERWRITE_FLAG)
-        || flags.contains_id(VOLUME_FLAG)
-        || flags.contains_id(NODE_FLAG)
-}
-
-pub(crate) async fn run(args: RestoreArgs, flags: &ArgMatches) -> anyhow::Result<()> {
-    let file = args.file.display();
-    let backup = Catalog::open(&args.file).with_context(|| format!("cannot read {file}"))?;
-    if flags.get_flag(LIST_FLAG) {
+/// Lists or restores the claims in the backup `file`.
+pub(crate) async fn run(file: &Path, args: &RestoreArgs) -> anyhow::Result<()> {
+    let backup = Catalog::open(file).with_context(|| format!("cannot read {}", file.display()))?;
+    if args.claims.list {
         print!("{}", format_claim_table(&backup));
         return Ok(());
     }
-    let request = read_request(flags)?;
-    let dir = if cluster_dir::is_data_dir_default(flags) {
-        cluster_dir::find_cluster_dir()
-    } else {
-        args.data_dir
-    };
-    let client = access::admin_client(&dir)?;
-    restore_claims(&client, &backup, &args.file, &dir, &request).await
+    let request = read_request(&args.claims)?;
+    let client = access::admin_client(&args.data_dir)?;
+    restore_claims(&client, &backup, file, &args.data_dir, &request).await
 }
 
 /// Reads `--volume`, `--node` and `--overwrite`.
-pub(super) fn read_request(flags: &ArgMatches) -> anyhow::Result<Request> {
+pub(super) fn read_request(flags: &RestoreClaimArgs) -> anyhow::Result<Request> {
     let mut names = Vec::new();
-    for name in flags.get_many::<String>(VOLUME_FLAG).into_iter().flatten() {
+    for name in &flags.volume {
         if !names.contains(name) {
             names.push(name.clone());
         }
@@ -87,8 +38,7 @@ pub(super) fn read_request(flags: &ArgMatches) -> anyhow::Result<Request> {
     // The flags `--node` and `--overwrite` require `--volume`, but clap does not enforce this if
     // `--volume` conflicts with another given flag.
     ensure!(!names.is_empty(), "--node and --overwrite need --volume");
-    let node = flags.get_one::<String>(NODE_FLAG).cloned();
-    Ok(Request { names, node, overwrite: flags.get_flag(OVERWRITE_FLAG) })
+    Ok(Request { names, node: flags.node.clone(), overwrite: flags.overwrite })
 }
 
 /// Restores claims from `backup`, which was read from `file`, and names the other claims of their
@@ -157,14 +107,15 @@ fn format_claim_table(backup: &Catalog) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
+    use clap::Parser;
 
     use super::*;
-    use crate::skiff::args::Cli;
+    use crate::skiff::args::{Cli, Command};
 
     fn request_of(line: &str) -> Request {
-        let matches = Cli::command().try_get_matches_from(line.split(' ')).unwrap();
-        read_request(matches.subcommand_matches("restore").unwrap()).unwrap()
+        let command = Cli::try_parse_from(line.split(' ')).unwrap().command;
+        let Command::Restore(args) = command else { panic!("{line}") };
+        read_request(&args.claims).unwrap()
     }
 
     #[test]

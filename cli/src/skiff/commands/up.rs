@@ -4,12 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use skiff_agent::address;
+use skiff_apiserver::recovery;
 use skiff_apiserver::user::UserInfo;
 use skiff_lifecycle::disk;
 
-use super::server;
-use crate::skiff::args::container::ContainerOptions;
-use crate::skiff::args::master::MasterOptions;
+use super::server::{self, Daemon};
 use crate::skiff::args::{NodeArgs, ServerArgs};
 use crate::skiff::guidance;
 use crate::skiff::log::terminal;
@@ -29,12 +28,11 @@ const LAB_VOTE_DELAY: Duration = Duration::from_secs(15);
 pub(crate) async fn run(
     args: ServerArgs,
     node: NodeArgs,
-    master: MasterOptions,
-    options: ContainerOptions,
+    recovery: recovery::Settings,
 ) -> anyhow::Result<ExitOrRestart> {
     // Report a slow start from a separate task, because the start-up checks block the current task.
     let slow_start = tokio::spawn(terminal::print_reason_if_start_is_slow());
-    let outcome = run_master_and_node(args, node, master, options)
+    let outcome = run_master_and_node(args, node, recovery)
         .await
         .inspect_err(|_| terminal::print_held_warnings());
     slow_start.abort();
@@ -44,19 +42,15 @@ pub(crate) async fn run(
 async fn run_master_and_node(
     args: ServerArgs,
     node: NodeArgs,
-    master: MasterOptions,
-    options: ContainerOptions,
+    recovery: recovery::Settings,
 ) -> anyhow::Result<ExitOrRestart> {
     let started = Instant::now();
     // Run all checks before anything on this machine is changed.
     preflight::require_root("skiff up")?;
     preflight::require_unused_data_dir(&args.common.data_dir)?;
-    let bind = master.bind;
-    preflight::require_free_api_port(bind, args.cluster.api_port)?;
-    let lock =
-        preflight::check_node_and_lock_namespace(&node, &options, bind, &args.common.data_dir)
-            .await?;
-    let known_ips = server::check_addresses(&args, &master, true).await?;
+    preflight::require_free_api_port(args.common.bind_address, args.cluster.api_port)?;
+    let lock = preflight::check_node_and_lock_namespace(&node, &args.common).await?;
+    let known_ips = server::check_addresses(&args, Daemon::MasterAndNode).await?;
     let address = known_ips.primary();
     let name = name::choose_node_name(&node, &args.common.data_dir).await?;
     let data_dir = preflight::LockedDataDir::create_and_lock(&args.common.data_dir)?;
@@ -72,7 +66,7 @@ async fn run_master_and_node(
     let identity = MasterIdentity { name: name.clone(), address, runs_node: true };
     let mut supervisor = Supervisor::new();
     let control_plane =
-        ControlPlane::start(&data_dir.path, identity, &args, master, &mut supervisor).await?;
+        ControlPlane::start(&data_dir.path, identity, &args, recovery, &mut supervisor).await?;
     let Some(control_plane) = control_plane else { return Ok(ExitOrRestart::Exit) };
     let node_cluster = disk::has_joined(&data_dir.path)
         .then(|| NodeClusterMembership::load(&data_dir.path))
@@ -114,7 +108,7 @@ async fn run_master_and_node(
     }
     let node_started = skiff_util::clock::now();
     let issuer = Some(control_plane.node_certificate_issuer());
-    let machine = node::NodeMachine { lock, name: name.clone(), ips, bind, options, issuer };
+    let machine = node::NodeMachine { lock, name: name.clone(), ips, issuer };
     let mut proxied = node::start_agent_and_proxy(
         machine,
         &data_dir.path,

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use clap::Parser;
+use clap::Args;
 use http::{Request, Response, StatusCode};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::Client;
@@ -209,10 +209,8 @@ impl Record {
     }
 }
 
-/// Move this node to a new cluster that has the same CA; this removes the node's pods, but keeps
-/// the files of its volumes
-#[derive(Debug, Parser)]
-#[command(name = "move-node")]
+/// Arguments of `skiff move-node`.
+#[derive(Debug, Args)]
 pub(crate) struct MoveArgs {
     /// Id of the new cluster, as the agent's log shows it
     ///

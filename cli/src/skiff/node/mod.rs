@@ -6,7 +6,7 @@ pub(crate) mod master_health;
 pub(crate) mod name;
 pub(crate) mod ready;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -18,7 +18,6 @@ use skiff_client::machine_problems;
 use skiff_util::ip::{Family, Ips};
 use tokio::sync::watch;
 
-use super::args::container::ContainerOptions;
 use super::args::{CommonArgs, NodeArgs};
 use super::supervise::Supervisor;
 
@@ -31,16 +30,13 @@ pub(super) struct ClusterConnection {
     pub(super) info: ClusterSettings,
 }
 
-/// The name, addresses and options of the machine that becomes a node.
+/// The name and addresses of the machine that becomes a node.
 pub(super) struct NodeMachine {
     /// The lock that reserves the network namespace for this node.
     pub(super) lock: NamespaceLock,
     pub(super) name: String,
     /// The IP addresses at which other machines reach this node.
     pub(super) ips: Ips,
-    /// The value of `--bind-address`.
-    pub(super) bind: Option<IpAddr>,
-    pub(super) options: ContainerOptions,
     /// Issues the node's serving certificates, if a master runs in the same process.
     pub(super) issuer: Option<skiff_agent::server::Issuer>,
 }
@@ -55,7 +51,7 @@ pub(super) fn start_agent_and_proxy(
     cluster: ClusterConnection,
     supervisor: &mut Supervisor,
 ) -> watch::Receiver<bool> {
-    let NodeMachine { lock, name, ips, bind, options, issuer } = machine;
+    let NodeMachine { lock, name, ips, issuer } = machine;
     // If the node has an IPv6 address, listen on the IPv6 wildcard, because such a socket accepts
     // both IP families.
     let wildcard = ips.get(Family::V6).map_or(Family::V4, Family::of).unspecified();
@@ -63,7 +59,7 @@ pub(super) fn start_agent_and_proxy(
     let agent = skiff_agent::Config {
         node_ips: ips,
         docker_socket: node.docker_socket.clone(),
-        listen: SocketAddr::from((bind.unwrap_or(wildcard), node.agent_port)),
+        listen: SocketAddr::from((common.bind_address.unwrap_or(wildcard), node.agent_port)),
         cluster_dns: cluster.info.cluster_dns,
         cluster_domain: cluster.info.cluster_domain.clone(),
         cluster_cidr: cluster.info.cluster_cidr,
@@ -84,10 +80,10 @@ pub(super) fn start_agent_and_proxy(
         shutdown: node.shutdown.periods().unwrap_or_default(),
         server_ca_pem: cluster.ca_pem,
         lease_duration: Duration::from_secs(common.node_lease_seconds.into()),
-        seccomp_default: options.seccomp_default,
-        single_process_oom_kill: options.single_process_oom_kill,
-        allowed_unsafe_sysctls: options.allowed_unsafe_sysctls,
-        pods_per_shim: options.pods_per_shim,
+        seccomp_default: node.containers.seccomp_default(),
+        single_process_oom_kill: node.containers.single_process_oom_kill(),
+        allowed_unsafe_sysctls: node.containers.allowed_unsafe_sysctls.clone(),
+        pods_per_shim: node.containers.pods_per_shim(),
         ..default
     };
     let proxy = skiff_proxy::Config {

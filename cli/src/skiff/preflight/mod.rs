@@ -21,9 +21,9 @@ use skiff_agent::runtime::shims::Sharing;
 use skiff_client::machine_problems;
 use skiff_util::files::data_dir::LOCK_FILE;
 use skiff_util::files::{private, trusted};
+use skiff_util::ip::Family;
 
-use super::args::NodeArgs;
-use super::args::container::ContainerOptions;
+use super::args::{CommonArgs, NodeArgs};
 
 /// Fails unless this process runs as root, which it needs to manage network interfaces, firewall
 /// rules and containers.
@@ -57,16 +57,15 @@ pub(super) fn require_docker(socket: &Path, data_dir: &Path) -> anyhow::Result<E
 /// Checks all requirements of a node, and reserves the network namespace for the node.
 pub(super) async fn check_node_and_lock_namespace(
     args: &NodeArgs,
-    containers: &ContainerOptions,
-    bind: Option<IpAddr>,
-    data_dir: &Path,
+    common: &CommonArgs,
 ) -> anyhow::Result<NamespaceLock> {
+    let data_dir = &common.data_dir;
     require_nft()?;
     // Check the kernel modules and Docker in parallel, because each check waits for another
     // process.
     let kernel = tokio::spawn(super::commands::check::fail_if_kernel_modules_missing());
     let docker = require_docker(&args.docker_socket, data_dir)?;
-    if containers.pods_per_shim > 1
+    if args.containers.pods_per_shim() > 1
         && let Some(warning) = Sharing::of(&docker).warning()
     {
         eprintln!("warning: {warning}");
@@ -77,7 +76,7 @@ pub(super) async fn check_node_and_lock_namespace(
         require_static_pod_dir(dir)?;
     }
     let lock = NamespaceLock::take()?;
-    require_free_port(bind, args.agent_port, "--agent-port")?;
+    require_free_port(common.bind_address, args.agent_port, "--agent-port")?;
     // No other agent runs here. Do not keep its pods paused while the node waits for a master.
     skiff_agent::pause::resume_interrupted_pauses(data_dir, &args.docker_socket).await;
     Ok(lock)
@@ -113,6 +112,19 @@ fn require_free_port(bind: Option<IpAddr>, port: u16, flag: &str) -> anyhow::Res
         }
         Err(error) => Err(error)
             .with_context(|| format!("cannot listen on port {port}, which is set by {flag}")),
+    }
+}
+
+/// Warns if this machine advertises an address to other machines, but does not listen on that
+/// address.
+pub(super) fn warn_if_not_listening_on(bind: Option<IpAddr>, advertised: IpAddr) {
+    let reachable_binds =
+        [advertised, Family::of(advertised).unspecified(), Family::V6.unspecified()];
+    if let Some(bind) = bind.filter(|bind| !reachable_binds.contains(bind)) {
+        tracing::warn!(
+            "pods and other machines will try to reach this machine at {advertised}, but it \
+             listens only on {bind}; give --node-ip and --bind-address the same address"
+        );
     }
 }
 

@@ -23,7 +23,6 @@ use super::disk::{measure_disks, nearest_existing_dir};
 use super::machine::ObservedMachineState;
 use super::running::ProcessFlags;
 use crate::skiff::args::CheckArgs;
-use crate::skiff::args::container::PODS_PER_SHIM_FLAG;
 use crate::skiff::node::name;
 use crate::skiff::preflight;
 
@@ -67,7 +66,7 @@ pub(super) fn inspect_this_machine(
         missing_modules: features::missing_modules(cluster),
         missing_controllers: controllers::missing(&args.docker_socket),
         shim_sharing: docker.as_ref().ok().map(Sharing::of),
-        pods_per_shim: flags.get(PODS_PER_SHIM_FLAG).unwrap_or(1),
+        pods_per_shim: flags.get("pods-per-shim").unwrap_or(1),
         docker: docker.map(|engine| (engine.version, engine.warning)),
         lacks_apparmor_parser: lacks_apparmor_parser(),
         selinux: matches!(selinux::mode(), selinux::Mode::Enforcing)

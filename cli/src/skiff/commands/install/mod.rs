@@ -23,7 +23,7 @@ mod uninstall;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use clap::CommandFactory;
+use clap::{ArgMatches, CommandFactory};
 use skiff_lifecycle::{disk, join};
 use skiff_util::files::Access;
 
@@ -45,8 +45,19 @@ const LOCAL_PREFIX: &str = "/usr/local";
 /// The environment variable that contains the join token.
 const TOKEN_VARIABLE: &str = "SKIFF_TOKEN";
 
-/// Installs Skiff's files, and starts a service if the command line specifies one.
-pub(crate) async fn install(args: InstallArgs) -> anyhow::Result<()> {
+/// The service that the command line asks for.
+#[derive(Clone, Copy)]
+struct WantedService<'a> {
+    service: Service,
+    /// The flags that the service's settings file gets.
+    flags: &'a ArgMatches,
+    /// The names of the flags that the service's settings file loses.
+    unset: &'a [String],
+}
+
+/// Installs Skiff's files, and starts a service if the command line specifies one. `matches` has the
+/// service's flags as the user wrote them.
+pub(crate) async fn install(args: InstallArgs, matches: &ArgMatches) -> anyhow::Result<()> {
     let program = current_binary()?;
     if let Some(root) = &args.root {
         // `--root` is used to build a package. The package manager keeps its own list of the files,
@@ -57,7 +68,12 @@ pub(crate) async fn install(args: InstallArgs) -> anyhow::Result<()> {
         print_written_files(&files::ensure_skiff_files_installed(&files, &staged, false)?);
         return Ok(());
     }
-    let wanted = args.service.as_ref().map(Service::from);
+    let wanted = args.service.as_ref().zip(matches.subcommand());
+    let wanted = wanted.map(|(command, (_, flags))| WantedService {
+        service: Service::from(command),
+        flags,
+        unset: command.unset(),
+    });
     if let Some(command) = &args.service {
         check_service_requirements(command).await?;
     }
@@ -183,13 +199,13 @@ fn check_machine_allows_service(wanted: Service, has_cluster: bool) -> anyhow::R
 /// Checks the requirements of a service, before the installation changes anything.
 async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<()> {
     let wanted = Service::from(command);
-    check_machine_allows_service(
-        wanted,
-        has_join_flag_for_up_service() || node_dir().is_some_and(|dir| disk::has_store(&dir)),
-    )?;
+    let is_joining_up =
+        matches!(command, ServiceCommand::Up(args) if args.daemon.joining.join.is_some());
+    let has_cluster = is_joining_up || node_dir().is_some_and(|dir| disk::has_store(&dir));
+    check_machine_allows_service(wanted, has_cluster)?;
     let node = match command {
-        ServiceCommand::Up(args) => Some((&args.node, &args.common.data_dir)),
-        ServiceCommand::Agent(args) => Some((&args.node, &args.common.data_dir)),
+        ServiceCommand::Up(args) => Some((&args.daemon.node, &args.daemon.common.data_dir)),
+        ServiceCommand::Agent(args) => Some((&args.daemon.node, &args.daemon.common.data_dir)),
         ServiceCommand::Server(_) => None,
     };
     if let Some((node, given)) = node {
@@ -205,10 +221,10 @@ async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<
         )?;
     }
     let (common, cluster) = match command {
-        ServiceCommand::Up(args) if !has_join_flag_for_up_service() => {
-            (&args.common, &args.cluster)
+        ServiceCommand::Up(args) if !is_joining_up => (&args.daemon.common, &args.daemon.cluster),
+        ServiceCommand::Server(args) if args.daemon.joining.join.is_none() => {
+            (&args.daemon.common, &args.daemon.cluster)
         }
-        ServiceCommand::Server(args) if args.join.is_none() => (&args.common, &args.cluster),
         // Skip the check for overlaps between this machine's networks and the cluster's pod and
         // Service IP ranges. A machine that joins an existing cluster learns those ranges only when
         // it joins.
@@ -226,32 +242,19 @@ async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<
     overlaps::check_new_cluster_ranges(&common.data_dir, cluster).await
 }
 
-/// Returns whether the command line is `skiff install up --join`.
-fn has_join_flag_for_up_service() -> bool {
-    let matches = Cli::command().get_matches_from(std::env::args_os());
-    let up = matches.subcommand().and_then(|(_, install)| install.subcommand_matches("up"));
-    up.is_some_and(|up| up.contains_id("join"))
-}
-
 /// Reads the service's flags from the command line. Returns the variables to set, and the names of
 /// the variables that `--unset` removes.
 fn settings_from_command_line(
-    service: Service,
+    wanted: WantedService<'_>,
 ) -> anyhow::Result<(Vec<settings::Variable>, Vec<String>)> {
+    let service = wanted.service;
     let mut skiff = Cli::command();
-    let arguments = crate::skiff::args::config_file::merge_repeated_lists(
-        std::env::args_os().collect(),
-        &skiff,
-    );
-    let matches = skiff.clone().get_matches_from(arguments);
     skiff.build();
     let command = skiff
         .find_subcommand("install")
         .and_then(|install| install.find_subcommand(service.command()));
-    let given = matches.subcommand().and_then(|(_, install)| install.subcommand());
     let Some(command) = command else { return Ok(Default::default()) };
-    let Some((_, given)) = given else { return Ok(Default::default()) };
-    let variables = settings::user_flags_as_env_variables(command, given)?;
+    let variables = settings::user_flags_as_env_variables(command, wanted.flags)?;
     // Warn here that the audit log is never rotated. The API server logs this warning too, but to
     // systemd's journal, which nobody reads during the installation.
     if variables.iter().any(|(name, path)| name == "SKIFF_AUDIT_LOG_PATH" && path != "-") {
@@ -261,7 +264,7 @@ fn settings_from_command_line(
         );
     }
     let text = settings::merge_variables(read_settings(service)?.as_deref(), &variables);
-    let unset = settings::variables_to_unset(command, given, &text)?;
+    let unset = settings::variables_to_unset(command, wanted.unset, &text)?;
     let sets_backup_flag = variables.iter().any(|(name, _)| name.starts_with("SKIFF_BACKUP_"));
     let backups_stay_off = !unset.iter().any(|name| name == SWITCH_VARIABLE)
         && settings::variable_value(&text, SWITCH_VARIABLE).is_some_and(|value| value == "false");
@@ -353,7 +356,7 @@ struct ServiceBeforeInstall {
 /// Starts the `wanted` service, and restarts the services whose files were replaced. If any service
 /// fails to start, all of them are rolled back. Returns whether anything was changed.
 async fn ensure_services(
-    wanted: Option<Service>,
+    wanted: Option<WantedService<'_>>,
     active_prefix: &Path,
     replaced: Option<&files::FilesBeforeInstall>,
 ) -> anyhow::Result<bool> {
@@ -365,7 +368,8 @@ async fn ensure_services(
     let mut has_changed = false;
     let mut touched = Vec::new();
     for service in Service::ALL {
-        let is_wanted = wanted == Some(service);
+        let wanted = wanted.filter(|wanted| wanted.service == service);
+        let is_wanted = wanted.is_some();
         let unit = service.unit_name();
         if is_wanted || service.settings_path().exists() {
             warn_if_service_runs_other_binary(service, active_prefix).await;
@@ -385,7 +389,7 @@ async fn ensure_services(
         let mut joining_dir = None;
         let attempt = async {
             let (given, unset) =
-                if is_wanted { settings_from_command_line(service)? } else { Default::default() };
+                wanted.map(settings_from_command_line).transpose()?.unwrap_or_default();
             if is_wanted || state.active {
                 touched.push(ServiceBeforeInstall { service, settings: settings.clone(), state });
             }

@@ -13,7 +13,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
+use clap::{Arg, ArgMatches, Command, ValueHint};
 
 use crate::skiff::args::config_file;
 
@@ -23,24 +23,16 @@ pub(super) type Variable = (String, String);
 /// The comment at the top of a new settings file.
 const HEADER: &str = "# Flags of the service, as variables (SKIFF_API_PORT for --api-port).\n";
 
-const UNSET_FLAG: &str = "unset";
-
-/// Builds the flag `--unset`, which removes a flag from an installed service.
-pub(crate) fn unset_flag() -> Arg {
-    let flag = Arg::new(UNSET_FLAG).long(UNSET_FLAG).value_name("FLAG").action(ArgAction::Append);
-    flag.value_delimiter(',').help("Remove a flag from the service, such as node-labels")
-}
-
-/// Returns the names of the variables for the flags that are listed in `--unset`. `text` is the
+/// Returns the names of the variables for the flags that `--unset` lists. `text` is the
 /// content of the service's settings file. Fails if removing them would change the data directory.
 pub(super) fn variables_to_unset(
     command: &Command,
-    matches: &ArgMatches,
+    unset: &[String],
     text: &str,
 ) -> anyhow::Result<Vec<String>> {
     let mut variables = Vec::new();
     let mut remaining_text = text.to_owned();
-    for name in matches.get_many::<String>(UNSET_FLAG).into_iter().flatten() {
+    for name in unset {
         let name = name.trim_start_matches('-');
         let flag = command.get_arguments().find(|flag| flag.get_long() == Some(name));
         let variable = flag
@@ -74,7 +66,7 @@ pub(crate) fn user_flags_as_env_variables(
     matches: &ArgMatches,
 ) -> anyhow::Result<Vec<Variable>> {
     let mut variables = Vec::new();
-    for flag in command.get_arguments().filter(|flag| flag.get_id() != UNSET_FLAG) {
+    for flag in command.get_arguments().filter(|flag| flag.get_id() != "unset") {
         let id = flag.get_id().as_str();
         // Built-in flags such as `--help` have no value in `matches`, so test for the flag before
         // asking for its source.
@@ -255,9 +247,9 @@ mod tests {
             (&both, "config,data-dir", false),
             (&both, "", false),
         ] {
-            let matches = up.clone().try_get_matches_from(["up", "--unset", flags]).unwrap();
+            let unset = Vec::from_iter(flags.split(',').map(str::to_owned));
             assert_eq!(
-                variables_to_unset(up, &matches, text).is_ok(),
+                variables_to_unset(up, &unset, text).is_ok(),
                 is_allowed,
                 "{flags} of {text}"
             );

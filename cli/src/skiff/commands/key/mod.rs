@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use clap::{Parser, Subcommand};
+use clap::{Args, Subcommand};
 use http::Method;
 use kube::Client;
 use skiff_apiserver::key_rotation::{KeyStatus, PATH};
@@ -26,8 +26,7 @@ use paths::Paths;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Arguments of `skiff key`.
-#[derive(Debug, Parser)]
-#[command(name = "key", about = "Manage the keys of Secrets and of backups", long_about = None)]
+#[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
     #[command(subcommand)]
     command: KeyCommand,

@@ -13,7 +13,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use clap::{Parser, Subcommand};
+use clap::{Args, Subcommand};
 use nix::unistd::{self, Uid, User};
 use rustls::server::ParsedCertificate;
 use rustls_pki_types::pem::PemObject;
@@ -31,9 +31,7 @@ pub(crate) use revoke::is_agent_upgraded;
 pub(crate) const SERVER_NAME: &str = "kubernetes";
 
 /// Flags of `skiff kubeconfig`.
-#[derive(Debug, Parser)]
-#[command(name = "kubeconfig", long_about = None)]
-#[command(about = "Give a user or another machine the administrator's access, or revoke access")]
+#[derive(Debug, Args)]
 pub(crate) struct KubeconfigArgs {
     /// Directory of the master or the lab [default: found automatically]
     ///

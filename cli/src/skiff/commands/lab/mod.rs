@@ -32,193 +32,192 @@ mod status;
 mod step_diff;
 mod step_text;
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context;
+use clap::ArgMatches;
 use clap::parser::ValueSource;
-use clap::{ArgMatches, FromArgMatches, Subcommand};
 use skiff_lab::{Lab, Machine, Role};
 
-use crate::skiff::args::lab::{API_PORT, AdditionalLabCommand, MASTER_NODES, OUTSIDE, SHARE};
-use crate::skiff::args::{DownArgs, LabArgs, LabCommand, Machines};
+use crate::skiff::args::lab::{LabArgs, LabCommand, LabUpArgs, Machines};
+use crate::skiff::args::{DownArgs, without};
 use crate::skiff::{preflight, run_with_text_log};
 use faults::ShutdownKind;
 
-/// The subcommands that take the lab's lock, so that only one of them runs at a time.
-const EXCLUSIVE_COMMANDS: [&str; 9] =
-    ["up", "start", "vacate", "add", "remove", "save", "reset", "thaw", "down"];
+/// The log filter of the commands that act on an existing lab. It hides the store's warnings,
+/// because `skiff lab reset` opens stores that were copied while their masters were running. The
+/// Raft log of such a store looks as it does after a crash.
+const LOG_FILTER: &str = "warn,raft_engine=error,skiff_store=error";
 
-pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
+/// Runs a command of `skiff lab`. `matches` tells which flags the user has set.
+pub(crate) fn run(args: LabArgs, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     preflight::require_root("skiff lab")?;
-    let dir = matches.get_one::<PathBuf>("dir").context("--dir is missing")?;
+    let LabArgs { command, dir } = args;
     let program =
         std::env::current_exe().context("cannot find the path of the running skiff binary")?;
-    let (command, flags) = matches.subcommand().context("no command given")?;
-    if command == "up" {
-        skiff_util::files::trusted::create_dir(dir)
+    if matches!(command, LabCommand::Up(_)) {
+        skiff_util::files::trusted::create_dir(&dir)
             .with_context(|| format!("cannot use the directory {}", dir.display()))?;
     }
-    let is_exclusive = EXCLUSIVE_COMMANDS.contains(&command) && dir.is_dir();
-    let lock = is_exclusive.then(|| power::lock_lab(dir, &program)).transpose()?;
-    if AdditionalLabCommand::has_subcommand(command) {
-        let lab = Lab::open(&std::path::absolute(dir)?, &program)?;
-        // Hide the store's warnings. `skiff lab reset` opens stores that were copied while their
-        // masters were running. The Raft log of such a store looks as it does after a crash, which
-        // would cause warnings.
-        let log = "warn,raft_engine=error,skiff_store=error";
-        run_with_text_log(
-            log,
-            run_more_command(lab, AdditionalLabCommand::from_arg_matches(matches)?, lock),
-        )?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    let args = LabArgs::from_arg_matches(matches)?;
-    if let LabCommand::Up { masters, nodes, hollow, docker_socket, ranges, .. } = args.command {
-        preflight::require_nft()?;
-        let given = |flag, value| {
-            (flags.value_source(flag) != Some(ValueSource::DefaultValue)).then_some(value)
-        };
-        let size = up::grow_to_requested_size(
-            dir,
-            &program,
-            given("masters", masters),
-            nodes,
-            given("hollow", hollow),
-        )?;
-        let mut lab = Lab::create(&args.dir, size, docker_socket.as_deref(), &program)?;
-        crate::skiff::args::without::save_omitted_components_in_lab(&lab, matches)?;
-        backups::save_backup_flags(&mut lab, flags)?;
-        if let Some(paths) = flags.get_many::<PathBuf>(SHARE) {
-            lab.share(&Vec::from_iter(paths.cloned()))?;
-        }
-        let outside = flags.get_one::<bool>(OUTSIDE).copied();
-        let api_port = flags.get_one::<u16>(API_PORT).copied();
-        run_with_text_log(
-            "warn",
-            up::run(lab, ranges, outside, api_port, flags.get_flag(MASTER_NODES)),
-        )?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    if matches!(args.command, LabCommand::Down) && !args.dir.join("lab.json").exists() {
-        eprintln!("skiff: there was no lab in {}", dir.display());
-        return Ok(ExitCode::SUCCESS);
-    }
-    let lab = Lab::open(&std::path::absolute(&args.dir)?, &program)?;
-    let find_machines = |machines: &Machines| look_up_machines(&lab, machines);
-    match args.command {
-        LabCommand::Up { .. } => {}
-        LabCommand::Status { output } => {
-            run_with_text_log("warn", status::print_machine_status(&lab, output.is_some()))?
-        }
-        LabCommand::Exec { name, command } => {
-            return guests::exec_on_machine(&lab, &name, &command);
-        }
-        LabCommand::Kill(machines) => {
-            let way =
-                if flags.get_flag("power") { ShutdownKind::Power } else { ShutdownKind::Kill };
-            faults::take_down_machines(&lab, &find_machines(&machines)?, way)?
-        }
-        LabCommand::Stop(machines) => {
-            faults::take_down_machines(&lab, &find_machines(&machines)?, ShutdownKind::Stop)?
-        }
-        LabCommand::Start(machines) => faults::start(&lab, &find_machines(&machines)?)?,
-        LabCommand::Partition(machines) => faults::partition(&lab, &find_machines(&machines)?)?,
-        LabCommand::Heal => faults::reconnect_partitioned_machines(&lab)?,
-        LabCommand::Export { folder, .. } => {
-            run_with_text_log("warn", export::export(&lab, &folder))?
-        }
-        LabCommand::Down => {
-            super::down::keep_kubeconfig_of_other_clusters(&lab.plan.dir)?;
-            for master in lab.plan.masters() {
-                super::down::announce_erasure_of_backups(&lab.plan.data_dir(master));
-            }
-            lab.remove()?;
-            eprintln!(
-                "skiff: removed the lab in {} with its volumes; run `unset KUBECONFIG` in shells \
-                 that used it",
-                lab.plan.dir.display()
-            );
-            for master in lab.plan.masters() {
-                super::down::warn_if_store_survived_purge(&lab.plan.data_dir(master));
-            }
-        }
-        LabCommand::Front => front::run(&lab)?,
-        LabCommand::Hollow => run_with_text_log("info", hollow::run(lab))?,
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-async fn run_more_command(
-    lab: Lab,
-    command: AdditionalLabCommand,
-    lock: Option<File>,
-) -> anyhow::Result<()> {
+    let needs_lock = is_exclusive(&command) && dir.is_dir();
+    let lock = needs_lock.then(|| power::lock_lab(&dir, &program)).transpose()?;
     let lock = lock.as_ref().context(
         "this command needs the lock that keeps other commands from changing the lab, but the \
          lab is not locked",
     );
-    let dir = &lab.plan.dir;
+
+    let lab = match &command {
+        LabCommand::Up(args) => {
+            let (_, flags) = matches.subcommand().context("no command given")?;
+            create_or_update_lab(&dir, &program, args, flags)?
+        }
+        LabCommand::Down if !dir.join("lab.json").exists() => {
+            eprintln!("skiff: there was no lab in {}", dir.display());
+            return Ok(ExitCode::SUCCESS);
+        }
+        _ => Lab::open(&std::path::absolute(&dir)?, &program)?,
+    };
+    let find_machines = |machines: &Machines| look_up_machines(&lab, machines);
     match command {
-        AdditionalLabCommand::Pause { parts } => {
-            slow::pause_or_resume(&lab, "pause", &parts).await?;
-            let advice = "go on with `skiff lab step` or `skiff lab resume`";
-            crate::console::report_if_piped(&format!(
-                "paused the lab in {}; {advice}",
-                dir.display()
-            ));
-            Ok(())
+        LabCommand::Up(args) => run_with_text_log("warn", up::run(lab, &args)),
+        LabCommand::Down => remove_lab(&lab),
+        LabCommand::Status { output } => {
+            run_to_end(status::print_machine_status(&lab, output.is_some()))
         }
-        AdditionalLabCommand::Step { count, output, full } => {
-            slow::run_next_paused_actions(&lab, count, output.is_some(), full).await
+        LabCommand::Exec { name, command } => {
+            return guests::exec_on_machine(&lab, &name, &command);
         }
-        AdditionalLabCommand::Resume { parts } => {
-            slow::pause_or_resume(&lab, "resume", &parts).await?;
-            let parts = if parts.is_empty() { "all parts".to_owned() } else { parts.join(", ") };
-            eprintln!("skiff: resumed {parts} of the lab in {}", dir.display());
-            Ok(())
+        LabCommand::Kill { machines, power } => {
+            let kind = if power { ShutdownKind::Power } else { ShutdownKind::Kill };
+            faults::take_down_machines(&lab, &find_machines(&machines)?, kind)
         }
-        AdditionalLabCommand::Open(args) => open::open(&lab, &args).await,
-        AdditionalLabCommand::Close => {
-            open::close(&lab).await?;
-            eprintln!(
-                "skiff: closed the dashboard and the opened ports of the lab in {}",
-                dir.display()
-            );
-            Ok(())
+        LabCommand::Stop(machines) => {
+            faults::take_down_machines(&lab, &find_machines(&machines)?, ShutdownKind::Stop)
         }
-        AdditionalLabCommand::Add { role, count } => {
-            resize::add_machines_to_lab(
-                lab,
-                if role == "master" { Role::Master } else { Role::Node },
-                count,
-            )
-            .await
+        LabCommand::Start(machines) => faults::start(&lab, &find_machines(&machines)?),
+        LabCommand::Partition(machines) => faults::partition(&lab, &find_machines(&machines)?),
+        LabCommand::Heal => faults::reconnect_partitioned_machines(&lab),
+        LabCommand::Export { folder, .. } => run_to_end(export::export(&lab, &folder)),
+        LabCommand::Pause { parts } => run_to_end(pause(&lab, &parts)),
+        LabCommand::Step { count, output, full } => {
+            run_to_end(slow::run_next_paused_actions(&lab, count, output.is_some(), full))
         }
-        AdditionalLabCommand::Remove { machines, force } => {
-            let machines = look_up_machines(&lab, &machines)?;
-            resize::remove(lab, &machines, force).await
+        LabCommand::Resume { parts } => run_to_end(resume(&lab, &parts)),
+        LabCommand::Open(args) => run_to_end(open::open(&lab, &args)),
+        LabCommand::Close => run_to_end(close(&lab)),
+        LabCommand::Add { role, count } => {
+            let role = if role == "master" { Role::Master } else { Role::Node };
+            run_to_end(resize::add_machines_to_lab(lab, role, count))
         }
-        AdditionalLabCommand::Save(args) => states::save(&lab, lock?, &args).await,
-        AdditionalLabCommand::Reset(state) => {
-            eprintln!(
-                "skiff: resetting the lab in {} with its volumes and accounts",
-                dir.display()
-            );
-            states::reset(&lab, lock?, &state.name).await
+        LabCommand::Remove { machines, force } => {
+            let machines = find_machines(&machines)?;
+            run_to_end(resize::remove(lab, &machines, force))
         }
-        AdditionalLabCommand::Vacate(machines) => {
-            guests::vacate(&lab, &look_up_machines(&lab, &machines)?)
+        LabCommand::Save(args) => run_to_end(states::save(&lab, lock?, &args)),
+        LabCommand::Reset(state) => {
+            let dir = lab.plan.dir.display();
+            eprintln!("skiff: resetting the lab in {dir} with its volumes and accounts");
+            run_to_end(states::reset(&lab, lock?, &state.name))
         }
+        LabCommand::Vacate(machines) => {
+            let machines = find_machines(&machines)?;
+            run_to_end(async { guests::vacate(&lab, &machines) })
+        }
+        LabCommand::Front => front::run(&lab),
+        LabCommand::Hollow => run_with_text_log("info", hollow::run(lab)),
         // `skiff lab thaw` resumes the machines that an interrupted `skiff lab save` has left
         // paused. `power::lock_lab` has already done that, so nothing is left to do here.
-        AdditionalLabCommand::Thaw => Ok(()),
-        AdditionalLabCommand::Clean { node } => tear_down_node(&lab, lab.machine(&node)?).await,
-        AdditionalLabCommand::CleanGuests { machine } => {
-            guests::remove_containers(&lab, lab.machine(&machine)?).await
+        LabCommand::Thaw => Ok(()),
+        LabCommand::Clean { node } => run_to_end(tear_down_node(&lab, lab.machine(&node)?)),
+        LabCommand::CleanGuests { machine } => {
+            run_to_end(guests::remove_containers(&lab, lab.machine(&machine)?))
         }
+    }?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Whether `command` takes the lab's lock, so that only one such command runs at a time.
+fn is_exclusive(command: &LabCommand) -> bool {
+    use LabCommand::{Add, Down, Remove, Reset, Save, Start, Thaw, Up, Vacate};
+    matches!(
+        command,
+        Up(_)
+            | Start(_)
+            | Vacate(_)
+            | Add { .. }
+            | Remove { .. }
+            | Save(_)
+            | Reset(_)
+            | Thaw
+            | Down
+    )
+}
+
+fn run_to_end(command: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    run_with_text_log(LOG_FILTER, command)
+}
+
+/// Creates the lab in `dir` unless it exists, and saves the settings of `skiff lab up` in it.
+fn create_or_update_lab(
+    dir: &Path,
+    program: &Path,
+    args: &LabUpArgs,
+    flags: &ArgMatches,
+) -> anyhow::Result<Lab> {
+    preflight::require_nft()?;
+    // The defaults of these flags apply only to a new lab.
+    let is_given = |flag: &str| flags.value_source(flag) != Some(ValueSource::DefaultValue);
+    let masters = is_given("masters").then_some(args.masters);
+    let hollow = is_given("hollow").then_some(args.hollow);
+    let size = up::grow_to_requested_size(dir, program, masters, args.nodes, hollow)?;
+
+    let mut lab = Lab::create(dir, size, args.docker_socket.as_deref(), program)?;
+    without::save_omitted_components_in_lab(&lab, &args.without)?;
+    backups::save_backup_flags(&mut lab, flags)?;
+    if !args.share.is_empty() {
+        lab.share(&args.share)?;
     }
+    Ok(lab)
+}
+
+fn remove_lab(lab: &Lab) -> anyhow::Result<()> {
+    super::down::keep_kubeconfig_of_other_clusters(&lab.plan.dir)?;
+    for master in lab.plan.masters() {
+        super::down::announce_erasure_of_backups(&lab.plan.data_dir(master));
+    }
+    lab.remove()?;
+    eprintln!(
+        "skiff: removed the lab in {} with its volumes; run `unset KUBECONFIG` in shells that used \
+         it",
+        lab.plan.dir.display()
+    );
+    for master in lab.plan.masters() {
+        super::down::warn_if_store_survived_purge(&lab.plan.data_dir(master));
+    }
+    Ok(())
+}
+
+async fn pause(lab: &Lab, parts: &[String]) -> anyhow::Result<()> {
+    slow::pause_or_resume(lab, "pause", parts).await?;
+    let advice = "go on with `skiff lab step` or `skiff lab resume`";
+    let dir = lab.plan.dir.display();
+    crate::console::report_if_piped(&format!("paused the lab in {dir}; {advice}"));
+    Ok(())
+}
+
+async fn resume(lab: &Lab, parts: &[String]) -> anyhow::Result<()> {
+    slow::pause_or_resume(lab, "resume", parts).await?;
+    let parts = if parts.is_empty() { "all parts".to_owned() } else { parts.join(", ") };
+    eprintln!("skiff: resumed {parts} of the lab in {}", lab.plan.dir.display());
+    Ok(())
+}
+
+async fn close(lab: &Lab) -> anyhow::Result<()> {
+    open::close(lab).await?;
+    let dir = lab.plan.dir.display();
+    eprintln!("skiff: closed the dashboard and the opened ports of the lab in {dir}");
+    Ok(())
 }
 
 async fn tear_down_node(lab: &Lab, node: &Machine) -> anyhow::Result<()> {

@@ -20,6 +20,7 @@ use super::masters::{
 use super::{front, guests, hollow, slow};
 use crate::ports::{FrontProxyClient, Request};
 use crate::skiff::args::RangeArgs;
+use crate::skiff::args::lab::LabUpArgs;
 use crate::skiff::commands::member;
 use crate::skiff::node::ready;
 use crate::skiff::{access, preflight};
@@ -34,20 +35,14 @@ const TOKEN_TTL: Duration = Duration::from_secs(3600);
 /// nodes need a token only if their certificates no longer work, so the wait is short.
 const SPARE_TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(
-    mut lab: Lab,
-    ranges: RangeArgs,
-    outside: Option<bool>,
-    api_port: Option<u16>,
-    master_nodes: bool,
-) -> anyhow::Result<()> {
+pub(super) async fn run(mut lab: Lab, args: &LabUpArgs) -> anyhow::Result<()> {
     let started = Instant::now();
-    save_ranges_from_flags(&mut lab, ranges)?;
-    outside.map_or(Ok(()), |is_wanted| lab.set_outside(is_wanted))?;
+    save_ranges_from_flags(&mut lab, args.ranges)?;
+    args.outside.map_or(Ok(()), |is_wanted| lab.set_outside(is_wanted))?;
     require_docker_on_all_nodes(&lab)?;
-    api_port.into_iter().for_each(crate::published::warn_if_unpublished);
-    front::ensure_api_port(&mut lab, api_port)?;
-    if master_nodes {
+    args.api_port.into_iter().for_each(crate::published::warn_if_unpublished);
+    front::ensure_api_port(&mut lab, args.api_port)?;
+    if args.master_nodes {
         for master in lab.plan.masters() {
             preflight::require_docker(&lab.plan.docker_socket(master), &lab.plan.dir)?;
         }

@@ -11,7 +11,7 @@ mod objects;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Subcommand};
 use futures::{StreamExt, stream};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Map, Value};
@@ -31,9 +31,7 @@ use grants::AllRoleBindings;
 const CONCURRENT_ADDITIONS: usize = 8;
 
 /// Arguments of `skiff user`.
-#[derive(Debug, Parser)]
-#[command(name = "user", long_about = None)]
-#[command(about = "Add and remove users, each with a namespace, a quota and a kubeconfig")]
+#[derive(Debug, Args)]
 pub(crate) struct UserArgs {
     /// Directory of the master or the lab [default: found automatically]
     ///
