@@ -15,14 +15,12 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use clap::Args;
 use http::{Request, Response, StatusCode};
-use k8s_openapi::api::core::v1::Namespace;
 use kube::Client;
 use kube::client::Body;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use skiff_apiserver::cluster_id::{self, Stamp};
-use skiff_client::Api;
 use skiff_util::files::Access;
 use tokio::sync::Notify;
 use tower::BoxError;
@@ -61,6 +59,11 @@ struct Record {
 #[derive(Debug, thiserror::Error)]
 #[error("this node was moved to another cluster")]
 pub(crate) struct NodeMovedToOtherCluster;
+
+/// The error for a response that does not name the master's cluster.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot find out which cluster the master serves: its response ({0}) does not say")]
+struct UnknownCluster(StatusCode);
 
 impl NodeClusterMembership {
     pub(crate) fn load(data_dir: &Path) -> anyhow::Result<Arc<Self>> {
@@ -116,18 +119,9 @@ impl NodeClusterMembership {
         let id = match Stamp::read(response.headers()) {
             Some(stamp) => stamp.cluster,
             None if matches!(response.status().as_u16(), 401 | 500..) => return Ok(response),
-            // A master of an earlier release does not send its cluster's id. The id is the UID of
-            // the namespace `kube-system`, so read that namespace.
-            None => {
-                let system = Api::<Namespace>::all(client).get("kube-system").await;
-                // If reading `kube-system` fails, return the error as plain text. An API error such
-                // as 404 would make the caller think that the object in its own request was not
-                // found.
-                let system = system.map_err(|error| {
-                    format!("cannot find out which cluster the master serves: {error}")
-                })?;
-                system.metadata.uid.unwrap_or_default()
-            }
+            // Do not pass this response on. The caller would trust a list of pods, or take a 404 as
+            // proof that its object is gone.
+            None => return Err(UnknownCluster(response.status()).into()),
         };
         if let Err(refusal) = self.accept_cluster(Record { id, ca }) {
             let message = refusal.to_string();
@@ -257,55 +251,55 @@ mod tests {
 
     use super::*;
 
-    /// Returns a client for a fake master, which responds to every request with its namespace
-    /// `kube-system`.
-    fn fake_master(id: &'static str, sends_stamp: bool) -> Client {
+    /// Returns a client for a fake master, which responds to every request with an empty body. The
+    /// response names the cluster `id`, if there is one.
+    fn fake_master(id: Option<&'static str>) -> Client {
         let answer = move |_: Request<Body>| async move {
             let mut response = Response::builder();
-            if sends_stamp {
+            if let Some(id) = id {
                 response = response.header(cluster_id::HEADER, format!("{id} 1 1"));
             }
-            let system = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"uid": id}});
-            response.body(Body::from(system.to_string().into_bytes()))
+            response.body(Body::empty())
         };
         Client::new(tower::service_fn(answer), "default")
     }
 
     #[tokio::test]
-    async fn a_node_follows_only_its_cluster_under_new_and_old_masters() {
-        for sends_stamp in [true, false] {
-            let dir = tempfile::tempdir().unwrap();
-            let start = || NodeClusterMembership::load(dir.path()).unwrap();
-            let ask = async |node: &Arc<NodeClusterMembership>, id, ca| {
-                let client = node.limit_client_to_own_cluster(fake_master(id, sends_stamp), ca);
-                client
-                    .request_text(Request::new(Vec::new()))
-                    .await
-                    .map_err(|error| error.to_string())
-            };
-            let move_it = || {
-                move_node_to_other_cluster(MoveArgs {
-                    id: "new".into(),
-                    data_dir: dir.path().into(),
-                })
-            };
-            move_it().unwrap_err();
-            ask(&start(), "first", "ca").await.unwrap();
+    async fn a_node_follows_only_its_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = || NodeClusterMembership::load(dir.path()).unwrap();
+        let ask = async |node: &Arc<NodeClusterMembership>, id, ca| {
+            let client = node.limit_client_to_own_cluster(fake_master(Some(id)), ca);
+            client.request_text(Request::new(Vec::new())).await.map_err(|error| error.to_string())
+        };
+        let move_it = || {
+            move_node_to_other_cluster(MoveArgs { id: "new".into(), data_dir: dir.path().into() })
+        };
+        move_it().unwrap_err();
+        ask(&start(), "first", "ca").await.unwrap();
 
-            let node = start();
-            assert!(ask(&node, "new", "ca").await.unwrap_err().contains("`skiff move-node new "));
-            ask(&node, "first", "ca").await.unwrap();
-            assert!(node.wait_until_node_changes_cluster().now_or_never().is_none());
+        let node = start();
+        assert!(ask(&node, "new", "ca").await.unwrap_err().contains("`skiff move-node new "));
+        ask(&node, "first", "ca").await.unwrap();
+        assert!(node.wait_until_node_changes_cluster().now_or_never().is_none());
 
-            move_it().unwrap();
-            ask(&node, "new", "ca").await.expect_err("only after the restart");
-            assert!(node.wait_until_node_changes_cluster().now_or_never().is_some());
-            ask(&start(), "first", "ca").await.unwrap_err();
-            ask(&start(), "new", "ca").await.unwrap();
-            ask(&start(), "third", "another ca").await.expect("joined by a token");
+        move_it().unwrap();
+        ask(&node, "new", "ca").await.expect_err("only after the restart");
+        assert!(node.wait_until_node_changes_cluster().now_or_never().is_some());
+        ask(&start(), "first", "ca").await.unwrap_err();
+        ask(&start(), "new", "ca").await.unwrap();
+        ask(&start(), "third", "another ca").await.expect("joined by a token");
 
-            std::fs::write(dir.path().join(CLUSTER_ID_FILE), "").unwrap();
-            assert!(NodeClusterMembership::load(dir.path()).is_err());
-        }
+        std::fs::write(dir.path().join(CLUSTER_ID_FILE), "").unwrap();
+        assert!(NodeClusterMembership::load(dir.path()).is_err());
+    }
+
+    #[tokio::test]
+    async fn a_response_that_names_no_cluster_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = NodeClusterMembership::load(dir.path()).unwrap();
+        let client = node.limit_client_to_own_cluster(fake_master(None), "ca");
+        let error = client.request_text(Request::new(Vec::new())).await.unwrap_err();
+        assert!(error.to_string().contains("which cluster the master serves"), "{error}");
     }
 }

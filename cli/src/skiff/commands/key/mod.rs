@@ -283,12 +283,6 @@ async fn send_key_request(
     let response =
         tokio::time::timeout(RESPONSE_TIMEOUT, client.request(request.body(Vec::new())?)).await;
     match response.context(NO_RESPONSE)? {
-        Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => {
-            bail!(
-                "this master's release cannot rotate the key that encrypts Secrets; upgrade \
-                 every master first"
-            )
-        }
         // After a server error, the write may still take effect.
         Err(kube::Error::Api(status)) if status.code >= 500 => {
             bail!(
@@ -377,7 +371,7 @@ mod tests {
         assert!(!changes_key("first", false), "the line of a former key");
         assert!(changes_key("second", true));
 
-        // Simulate a master from an earlier release, which did not record any paths.
+        // A data directory can have a recovery key without a list of paths.
         std::fs::remove_file(master.join("recovery.paths")).unwrap();
         assert!(!changes_key("first", false));
         assert!(!changes_key("second", false));

@@ -106,10 +106,6 @@ async fn send_slow_motion_request<T: DeserializeOwned>(
         http::Request::post(format!("{PATH}/{operation}")).body(input.to_string().into())?;
     match timeout(OPERATION_TIMEOUT, client.request_text(request)).await {
         Ok(Ok(answer)) => Ok(serde_json::from_str(&answer)?),
-        Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 405) => bail!(
-            "an older Skiff has started this lab, and does not support slow motion; stop its \
-             machines with `skiff lab stop`, then run `skiff lab up`"
-        ),
         Ok(Err(kube::Error::Api(status))) => Err(anyhow!(status.message)),
         _ => bail!("no master of the lab answers; `skiff lab up` starts the masters that are down"),
     }
