@@ -174,7 +174,7 @@ fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Learn(args) => return run_with_text_log("warn", learn::run(args)),
         Command::Check(args) => return run_with_text_log("error", check::run(args)),
         Command::Install(args) => run_with_text_log("warn", install::install(args, flags)),
-        Command::Uninstall(args) => run_with_text_log("warn", install::uninstall(args)),
+        Command::Uninstall(args) => run_with_text_log("warn", install::uninstall::run(args)),
         Command::Completion { shell } => {
             let text = crate::manual::completion_script(Cli::command(), shell);
             Ok(io::stdout().write_all(&text)?)

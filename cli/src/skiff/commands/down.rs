@@ -23,6 +23,14 @@ use crate::skiff::preflight::{self, LockHolder};
 /// How long to wait for a running Skiff process to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Whether a node starts again right after its teardown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AfterTeardown {
+    StaysDown,
+    /// The node keeps Skiff's images, because it needs them again.
+    StartsAgain,
+}
+
 /// What one run of `skiff down` has stopped and removed.
 #[derive(Debug, Clone, Copy)]
 struct TeardownOutcome {
@@ -57,7 +65,7 @@ pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
     for service in InstalledService::all_services_with_data_dir(&data_dir).filter(|_| args.purge) {
         enabled.extend(service.enabled_unit().await?.map(|unit| (unit, service.command())));
     }
-    let outcome = tear_down(args, false).await?;
+    let outcome = tear_down(args, AfterTeardown::StaysDown).await?;
     for (unit, command) in enabled {
         eprintln!("skiff: disabled {unit}; `skiff install {command}` sets it up again");
     }
@@ -83,13 +91,15 @@ pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Like [`run`], but prints no summary, because the calling command reports the result itself. Set
-/// `keep_images` if the node will start again at once.
-pub(crate) async fn run_without_summary(args: DownArgs, keep_images: bool) -> anyhow::Result<()> {
-    tear_down(args, keep_images).await.map(drop)
+/// Like [`run`], but prints no summary, because the calling command reports the result itself.
+pub(crate) async fn run_without_summary(
+    args: DownArgs,
+    after: AfterTeardown,
+) -> anyhow::Result<()> {
+    tear_down(args, after).await.map(drop)
 }
 
-async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<TeardownOutcome> {
+async fn tear_down(args: DownArgs, after: AfterTeardown) -> anyhow::Result<TeardownOutcome> {
     preflight::require_root("skiff down")?;
     let data_dir = std::path::absolute(&args.data_dir)?;
     skiff_agent::need_own_docker(&data_dir, &args.docker_socket).await?;
@@ -106,7 +116,7 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
     let mut failures = Vec::new();
     let scope = match other_user {
         Some(_) => TeardownScope::Pods,
-        None if keep_images => TeardownScope::PodsAndNetwork,
+        None if after == AfterTeardown::StartsAgain => TeardownScope::PodsAndNetwork,
         None => TeardownScope::Everything,
     };
     let removed = skiff_agent::teardown(&data_dir, &args.docker_socket, scope).await;
@@ -116,7 +126,7 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
         None => {
             let removed = skiff_proxy::teardown(&data_dir).await;
             failures.extend(removed.err().map(|error| format!("{error:#}")));
-            if !keep_images {
+            if after == AfterTeardown::StaysDown {
                 warn_of_saved_firewall_rules();
             }
         }

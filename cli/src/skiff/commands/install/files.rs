@@ -140,19 +140,25 @@ impl InstalledFile {
     }
 }
 
-/// Writes the files that are missing or different below `dir`, and returns their paths. If `record`
-/// is true, the paths are also listed for [`remove_files`].
+/// What happens to the list of installed files, which [`remove_files`] reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FileList {
+    Update,
+    Leave,
+}
+
+/// Writes the files that are missing or different below `dir`, and returns their paths.
 pub(super) fn ensure_skiff_files_installed(
     files: &[InstalledFile],
     dir: &Path,
-    record: bool,
+    list: FileList,
 ) -> anyhow::Result<Vec<PathBuf>> {
     let changed: Vec<_> =
         files.iter().filter(|file| !file.is_up_to_date_at(&dir.join(&file.path))).collect();
     if changed.is_empty() {
         return Ok(Vec::new());
     }
-    if record {
+    if list == FileList::Update {
         write_list_of_installed_paths(files, dir)?;
     }
     for file in &changed {
@@ -206,7 +212,9 @@ impl FilesBeforeInstall {
     pub(super) fn restore(&self) -> anyhow::Result<()> {
         match self.files.is_empty() {
             true => remove_files(&self.prefix).map(drop),
-            false => ensure_skiff_files_installed(&self.files, &self.prefix, false).map(drop),
+            false => {
+                ensure_skiff_files_installed(&self.files, &self.prefix, FileList::Leave).map(drop)
+            }
         }
     }
 }
@@ -323,7 +331,7 @@ mod tests {
         let before = list_tree(prefix);
 
         let files = plan_files(prefix, &program).unwrap();
-        let install = || ensure_skiff_files_installed(&files, prefix, true).unwrap();
+        let install = || ensure_skiff_files_installed(&files, prefix, FileList::Update).unwrap();
         assert_eq!(install().len(), files.len());
         assert_eq!(install().len(), 0, "nothing to change");
         let program = fs::metadata(prefix.join("bin/skiff")).unwrap();
@@ -345,7 +353,7 @@ mod tests {
         let [first, upgrade] = ["old", "newer"].map(|version| {
             fs::write(&program, version).unwrap();
             let former = FilesBeforeInstall::read(&files, &prefix).unwrap();
-            ensure_skiff_files_installed(&files, &prefix, true).unwrap();
+            ensure_skiff_files_installed(&files, &prefix, FileList::Update).unwrap();
             former
         });
         upgrade.restore().unwrap();
@@ -359,7 +367,7 @@ mod tests {
         let prefix = tempfile::tempdir().unwrap();
         let files = plan_files(prefix.path(), Path::new("/bin/sh")).unwrap();
         write_list_of_installed_paths(&files, prefix.path()).unwrap();
-        ensure_skiff_files_installed(&files[..3], prefix.path(), false).unwrap();
+        ensure_skiff_files_installed(&files[..3], prefix.path(), FileList::Leave).unwrap();
         remove_files(prefix.path()).unwrap();
         assert_eq!(list_tree(prefix.path()), Vec::<PathBuf>::new());
     }

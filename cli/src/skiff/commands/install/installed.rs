@@ -112,7 +112,8 @@ impl InstalledService {
     /// Starts the service and enables it at boot. Waits at most `limit` for the service to become
     /// ready.
     pub(crate) async fn start(self, limit: Duration) -> anyhow::Result<()> {
-        for step in systemd::plan_steps(true, false, systemd::read_unit_state(self.0).await?) {
+        let change = systemd::ServiceChange { wanted: true, changed: false };
+        for step in systemd::plan_steps(change, systemd::read_unit_state(self.0).await?) {
             let done = systemd::apply_step(self.0, step, limit).await?;
             println!("skiff: {}", skiff_util::advice::complete(&done));
         }

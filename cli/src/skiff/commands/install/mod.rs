@@ -18,7 +18,7 @@ mod promotion;
 mod service;
 pub(crate) mod settings;
 mod systemd;
-mod uninstall;
+pub(crate) mod uninstall;
 
 use std::path::{Path, PathBuf};
 
@@ -32,11 +32,12 @@ use crate::skiff::args::{Cli, DATA_DIR, InstallArgs, ServiceCommand};
 use crate::skiff::commands::agent::server_addresses;
 use crate::skiff::node::master_health;
 use crate::skiff::preflight::{self, overlaps};
+use files::FileList;
 pub(crate) use installed::InstalledService;
 pub(crate) use kept::forget_kept_data;
 use service::Service;
 pub(crate) use systemd::START_TIMEOUT;
-pub(crate) use uninstall::run as uninstall;
+use systemd::ServiceChange;
 
 /// The installation prefix that a package manager uses.
 const PACKAGE_PREFIX: &str = "/usr";
@@ -65,7 +66,8 @@ pub(crate) async fn install(args: InstallArgs, matches: &ArgMatches) -> anyhow::
         let prefix = args.prefix.as_deref().unwrap_or(Path::new(PACKAGE_PREFIX));
         let staged = root.join(prefix.strip_prefix("/").unwrap_or(prefix));
         let files = files::plan_files(prefix, &program)?;
-        print_written_files(&files::ensure_skiff_files_installed(&files, &staged, false)?);
+        let changed = files::ensure_skiff_files_installed(&files, &staged, FileList::Leave)?;
+        print_written_files(&changed);
         return Ok(());
     }
     let wanted = args.service.as_ref().zip(matches.subcommand());
@@ -82,7 +84,7 @@ pub(crate) async fn install(args: InstallArgs, matches: &ArgMatches) -> anyhow::
     if let Some(prefix) = &prefix {
         let files = files::plan_files(prefix, &program)?;
         let former = files::FilesBeforeInstall::read(&files, prefix)?;
-        let changed = files::ensure_skiff_files_installed(&files, prefix, true)?;
+        let changed = files::ensure_skiff_files_installed(&files, prefix, FileList::Update)?;
         print_written_files(&changed);
         replaced = (!changed.is_empty()).then_some(former);
     }
@@ -123,7 +125,8 @@ pub(crate) fn node_dir() -> Option<PathBuf> {
 /// changes anything.
 pub(crate) fn check_service_for_restore(command: &str, data_dir: &Path) -> anyhow::Result<()> {
     let wanted = if command == "up" { Service::Up } else { Service::Server };
-    check_machine_allows_service(wanted, true)?;
+    let has_cluster = true;
+    check_machine_allows_service(wanted, has_cluster)?;
     if let Some(other) = master_dir().filter(|installed_dir| {
         installed_dir != data_dir && !skiff_util::files::is_same_place(installed_dir, data_dir)
     }) {
@@ -409,7 +412,8 @@ async fn ensure_services(
             // bootstrap an empty cluster.
             joining_dir = installed_data_dir(service)
                 .filter(|dir| !disk::has_cluster(dir) && !dir.join("pki").exists());
-            let started = ensure_running(service, is_wanted, new_files || new_flags).await?;
+            let change = ServiceChange { wanted: is_wanted, changed: new_files || new_flags };
+            let started = ensure_running(service, change).await?;
             joining_dir = None;
             if is_wanted && service == Service::Agent {
                 require_accepted_agent().await?;
@@ -418,7 +422,7 @@ async fn ensure_services(
             // restart the service so that the token also leaves the process's environment.
             if started && is_wanted && ensure_service_settings_file(service, &given, &unset).await?
             {
-                ensure_running(service, true, true).await?;
+                ensure_running(service, ServiceChange { wanted: true, changed: true }).await?;
             }
             has_changed |= started;
             if agent.is_some() { promotion::remove_replaced_agent().await } else { Ok(()) }
@@ -473,10 +477,10 @@ async fn roll_back_installation(
 }
 
 /// Starts the service if it is wanted. Restarts a running service if its binary or flags have
-/// `changed`. Returns whether any step was needed.
-async fn ensure_running(service: Service, is_wanted: bool, changed: bool) -> anyhow::Result<bool> {
+/// changed. Returns whether any step was needed.
+async fn ensure_running(service: Service, change: ServiceChange) -> anyhow::Result<bool> {
     ensure_mounts(service).await?;
-    let steps = systemd::plan_steps(is_wanted, changed, systemd::read_unit_state(service).await?);
+    let steps = systemd::plan_steps(change, systemd::read_unit_state(service).await?);
     for step in &steps {
         println!(
             "skiff: {}",

@@ -34,11 +34,19 @@ pub(super) enum ServiceStep {
     Restart,
 }
 
+/// What an installation means for one service.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ServiceChange {
+    /// Whether the user asked to install this service. Other services are never enabled or started,
+    /// only restarted.
+    pub(super) wanted: bool,
+    /// Whether the service has a new binary, unit file or flags.
+    pub(super) changed: bool,
+}
+
 /// Plans the steps for one service.
-///
-/// `wanted` is true if the user asked to install this service. Other services are never enabled or
-/// started, only restarted. `changed` is true if the service has a new binary, unit file or flags.
-pub(super) fn plan_steps(wanted: bool, changed: bool, state: SystemdUnitState) -> Vec<ServiceStep> {
+pub(super) fn plan_steps(change: ServiceChange, state: SystemdUnitState) -> Vec<ServiceStep> {
+    let ServiceChange { wanted, changed } = change;
     let mut steps = Vec::new();
     if wanted && !state.enabled {
         steps.push(ServiceStep::Enable);
@@ -202,7 +210,7 @@ mod tests {
             ("another service", false, true, state(false, false), vec![]),
         ];
         for (name, wanted, changed, state, expected) in cases {
-            assert_eq!(plan_steps(wanted, changed, state), expected, "{name}");
+            assert_eq!(plan_steps(ServiceChange { wanted, changed }, state), expected, "{name}");
         }
     }
 }

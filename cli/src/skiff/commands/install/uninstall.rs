@@ -15,7 +15,7 @@ use std::path::Path;
 use clap::CommandFactory;
 use skiff_util::files::{Access, is_same_place};
 
-use super::super::down;
+use super::super::down::{self, AfterTeardown};
 use super::kept::{self, ServiceData};
 use super::service::Service;
 use super::{
@@ -163,7 +163,7 @@ async fn remove_service(service: Service, args: &UninstallArgs) -> anyhow::Resul
         } else if systemd::is_running() {
             systemd::stop_and_disable(service).await?;
         }
-        down::run_without_summary(down_args(&data, false), false).await?;
+        down::run_without_summary(down_args(&data), AfterTeardown::StaysDown).await?;
     }
     systemd::reset_failed_state(service).await;
     mounts::ensure_drop_in(service, None)?;
@@ -211,18 +211,19 @@ fn install_command(service: Service, text: &str) -> String {
 async fn purge(data: &ServiceData) -> anyhow::Result<()> {
     let data_dir = Path::new(&data.data_dir);
     let had_data = preflight::is_data_dir(data_dir);
-    down::run_without_summary(down_args(data, true), false).await?;
+    let args = DownArgs { purge: true, ..down_args(data) };
+    down::run_without_summary(args, AfterTeardown::StaysDown).await?;
     if had_data && !skiff_util::files::data_dir::holds_store(data_dir) {
         println!("skiff: erased {}, with the cluster's data, volumes and backups", data.data_dir);
     }
     Ok(())
 }
 
-fn down_args(data: &ServiceData, purge: bool) -> DownArgs {
+fn down_args(data: &ServiceData) -> DownArgs {
     DownArgs {
         data_dir: data.data_dir.clone().into(),
         docker_socket: data.docker_socket.clone().into(),
-        purge,
+        purge: false,
     }
 }
 

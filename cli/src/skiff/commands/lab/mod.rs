@@ -40,6 +40,7 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use skiff_lab::{Lab, Machine, Role};
 
+use super::down::AfterTeardown;
 use crate::skiff::args::lab::{LabArgs, LabCommand, LabUpArgs, Machines};
 use crate::skiff::args::{DownArgs, without};
 use crate::skiff::{preflight, run_with_text_log};
@@ -227,7 +228,8 @@ async fn tear_down_node(lab: &Lab, node: &Machine) -> anyhow::Result<()> {
     anyhow::ensure!(is_inside, "this command must run in {}'s own network namespace", node.name);
     let data_dir = lab.plan.data_dir(node);
     let docker_socket = lab.plan.docker_socket(node);
-    super::down::run_without_summary(DownArgs { data_dir, docker_socket, purge: false }, true).await
+    let args = DownArgs { data_dir, docker_socket, purge: false };
+    super::down::run_without_summary(args, AfterTeardown::StartsAgain).await
 }
 
 /// Looks up the machines that are listed on the command line. Repeated names are ignored.
