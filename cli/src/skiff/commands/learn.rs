@@ -1,4 +1,4 @@
-//! `skiff learn`: runs the lessons of the crate `skiff_learn`, and provides their container images
+//! `skiff learn`: runs the lessons of `skiff_lab::learn`, and provides their container images
 //! in Docker.
 
 use std::process::ExitCode;

@@ -114,7 +114,7 @@ pub(crate) async fn cluster_creation_time(client: &Client) -> Option<Timestamp> 
 }
 
 /// Requests each master's report about slow disk writes and scheduled backups. The list is empty if
-/// the request fails, for example because the master runs an earlier release of Skiff.
+/// the request fails.
 pub(super) async fn fetch_master_reports(client: &Client) -> Vec<Report> {
     let ask = async {
         let request = http::Request::get(master_reports::PATH).body(Vec::new()).ok()?;

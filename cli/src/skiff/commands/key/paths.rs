@@ -51,7 +51,7 @@ impl Paths {
     }
 
     /// Returns whether Skiff knows the path of the file that gave the user the recovery key `key`.
-    /// The path is unknown if the key was set by an earlier release of Skiff.
+    /// The path is unknown if the data directory has the key but no list of paths for it.
     pub(super) fn is_key_file_path_known(&self, key: &RecoveryKey) -> bool {
         self.key == key.id()
     }

@@ -208,8 +208,8 @@ pub(super) async fn start_masters(lab: &Lab, machines: &[Machine]) -> anyhow::Re
     let serve = async {
         if is_in_use && new.is_empty() {
             // The front proxy forwards API connections from the host. Ask it to reload its list of
-            // masters. Ignore an error, because a proxy of an older release does not support this.
-            // Replacing that proxy would break the API requests that are in progress.
+            // masters. Ignore an error, because replacing the proxy would break the API requests
+            // that are in progress.
             let _ = FrontProxyClient(lab.plan.port).send_request(&Request::Reload).await;
         } else {
             front::ensure_running(lab).await?;

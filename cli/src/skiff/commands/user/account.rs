@@ -82,8 +82,7 @@ pub(super) async fn create_or_update_user(
     }
     hard.extend(changes.hard.clone());
     // A quota on disk space counts only pods that have a disk limit. So add a default disk limit to
-    // the user's LimitRange. The LimitRange has no such limit if an earlier release of Skiff
-    // created the user.
+    // the user's LimitRange. The stored LimitRange of an existing user may lack that limit.
     if changes.hard.contains_key(objects::DISK_QUOTA_RESOURCE) {
         let ranges = Api::<LimitRange>::namespaced(client.clone(), user);
         let limits = json!(ranges.get(OBJECT_NAME).await?.spec.map(|spec| spec.limits));

@@ -1,8 +1,8 @@
-//! Finds the objects that this release treats more strictly than the previous release did.
+//! Finds the objects that this release treats more strictly than 0.1.6 does.
 //!
 //! A user runs the new `skiff check` on a master before the upgrade. So these checks only read
-//! objects, and must work with the API server of the previous release. Every affected object gets
-//! its own finding with a fix, however many there are.
+//! objects, and must work with the API server of 0.1.6. Every affected object gets its own
+//! finding with a fix, however many there are.
 //!
 //! After the upgrade, a restriction that works as intended is no problem. So only the findings
 //! about objects that do not work remain.

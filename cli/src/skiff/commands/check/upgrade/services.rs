@@ -21,7 +21,7 @@ fn check_service(service: &Service) -> Option<Finding> {
     let is_load_balancer = spec.type_.as_deref() == Some("LoadBalancer");
     let mut places = Vec::new();
 
-    // The previous release read only the field and one annotation.
+    // Skiff 0.1.6 reads only the field and one annotation.
     let listed = spec.load_balancer_source_ranges.iter().flatten().map(String::as_str);
     let annotated = service.annotations().get(source_ranges::ANNOTATION).map(String::as_str);
     let previous_ranges = source_ranges::from_fields(listed, |name| {

@@ -1,7 +1,7 @@
 //! Finds out whether all machines of the cluster run this release.
 //!
 //! A build between two releases has the version number of the earlier release. So this module asks
-//! the machines whether they check revocations, which the previous release cannot do.
+//! the machines whether they check revocations, which 0.1.6 cannot do.
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Node;
@@ -12,7 +12,7 @@ use crate::skiff::commands::status::fetch_master_reports;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// At least one machine runs an earlier release.
+    /// At least one machine runs 0.1.6.
     BeforeUpgrade,
     /// All machines that answer run this release. The other machines do not count, because the
     /// findings about the upgrade would otherwise return whenever a node is switched off.

@@ -1,5 +1,5 @@
-//! Finds the pods, volumes and accounts to which this release applies a restriction that the
-//! previous release ignored.
+//! Finds the pods, volumes and accounts to which this release applies a restriction that 0.1.6
+//! ignores.
 
 use std::collections::BTreeSet;
 
@@ -234,7 +234,7 @@ fn check_volume(volume: &PersistentVolume, classes: &[StorageClass], stage: Stag
         warn(message, "remove the options from mountOptions if the pods cannot work with them");
     }
 
-    // The previous release did not copy the mount options of a class to its local volumes.
+    // Skiff 0.1.6 does not copy the mount options of a class to its local volumes.
     let class = classes.iter().find(|class| {
         class.provisioner == LOCAL_PROVISIONER && class.name_any() == class_of_volume(volume)
     });

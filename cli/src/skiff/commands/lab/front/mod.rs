@@ -51,8 +51,8 @@ pub(super) fn run(lab: &Lab) -> anyhow::Result<()> {
 }
 
 /// Starts the lab's front proxy, which is the process that forwards loopback ports of the host into
-/// the lab. If the proxy is already running, makes it reload the list of masters. A proxy of an
-/// older release is replaced.
+/// the lab. If the proxy is already running, makes it reload the list of masters. A proxy that does
+/// not answer is replaced.
 pub(super) async fn ensure_running(lab: &Lab) -> anyhow::Result<FrontProxyClient> {
     let front = FrontProxyClient(lab.plan.port);
     if front.send_request(&Request::Reload).await.is_err() {

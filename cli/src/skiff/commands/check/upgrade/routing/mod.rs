@@ -62,7 +62,7 @@ async fn check_objects(mut objects: WatchedObjects) -> Vec<Finding> {
     findings.extend(backends::aliases_of_gateways(&objects, &accounts));
     findings.extend(certificates::public_hosts(&objects, &frontends, &accounts));
 
-    // With this setting, accounts share hosts as they do in the previous release.
+    // With this setting, accounts share hosts as they do in 0.1.6.
     let mut settings = objects.value(&ObjectKey::new(Kind::ConfigMap, NAMESPACE, NAME));
     settings.put(&["metadata", "namespace"], NAMESPACE);
     settings.put(&["metadata", "name"], NAME);
