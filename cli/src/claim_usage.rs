@@ -9,9 +9,8 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::Client;
+use skiff_lifecycle::backup::volumes::{self, Agent, claim, home_among};
 use tokio::time::{Instant, timeout_at};
-
-use crate::volumes::{self, Agent, claim, home_among};
 
 /// The time that the nodes get for all measurements together. A node may be switched off.
 const TIMEOUT: Duration = Duration::from_secs(20);

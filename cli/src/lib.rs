@@ -20,6 +20,3 @@ mod published;
 mod reference;
 pub mod skiff;
 pub mod skiffctl;
-
-use skiff_lifecycle::backup::volumes;
-use skiff_util::console;

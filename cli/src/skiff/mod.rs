@@ -104,8 +104,8 @@ fn is_permission_denied(error: &anyhow::Error) -> bool {
 }
 
 fn report_failure(error: &anyhow::Error, code: u8) -> ExitCode {
-    if crate::console::is_stdout_closed(error) {
-        return ExitCode::from(crate::console::EXIT_STDOUT_CLOSED);
+    if skiff_util::console::is_stdout_closed(error) {
+        return ExitCode::from(skiff_util::console::EXIT_STDOUT_CLOSED);
     }
     eprintln!("skiff: error: {error:#}");
     ExitCode::from(code)

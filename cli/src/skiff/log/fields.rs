@@ -2,10 +2,9 @@
 
 use std::fmt;
 
+use skiff_util::console::escape_controls;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
-
-use crate::console::escape_controls;
 
 /// Formats fields as usual, and then replaces their control characters. `tracing` does that only
 /// for some characters and some kinds of field.

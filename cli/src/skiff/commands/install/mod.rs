@@ -56,8 +56,8 @@ struct WantedService<'a> {
     unset: &'a [String],
 }
 
-/// Installs Skiff's files, and starts a service if the command line specifies one. `matches` has the
-/// service's flags as the user wrote them.
+/// Installs Skiff's files, and starts a service if the command line specifies one. `matches` has
+/// the service's flags as the user wrote them.
 pub(crate) async fn install(args: InstallArgs, matches: &ArgMatches) -> anyhow::Result<()> {
     let program = current_binary()?;
     if let Some(root) = &args.root {

@@ -203,7 +203,7 @@ async fn pause(lab: &Lab, parts: &[String]) -> anyhow::Result<()> {
     slow::pause_or_resume(lab, "pause", parts).await?;
     let advice = "go on with `skiff lab step` or `skiff lab resume`";
     let dir = lab.plan.dir.display();
-    crate::console::report_if_piped(&format!("paused the lab in {dir}; {advice}"));
+    skiff_util::console::report_if_piped(&format!("paused the lab in {dir}; {advice}"));
     Ok(())
 }
 

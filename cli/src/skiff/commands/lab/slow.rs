@@ -38,7 +38,9 @@ pub(super) async fn pause_or_resume(
     let mode: Mode =
         send_slow_motion_request(&access::admin_client(&lab.plan.dir)?, operation, json!(parts))
             .await?;
-    crate::console::print_advice(mode.notice().as_deref().unwrap_or("The lab runs at full speed."));
+    skiff_util::console::print_advice(
+        mode.notice().as_deref().unwrap_or("The lab runs at full speed."),
+    );
     Ok(())
 }
 

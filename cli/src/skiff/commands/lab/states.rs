@@ -52,12 +52,12 @@ pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Res
         power::run_while_machines_are_paused(lab, || states.stage()).await??;
         states.commit(name)?;
         let seconds = began.elapsed().as_secs_f64();
-        crate::console::print_advice(&format!(
+        skiff_util::console::print_advice(&format!(
             "skiff: saved in {seconds:.2}s; `skiff lab reset {name}` returns to this state, and \
              erases newer data in volumes"
         ));
         let advice = format!("to return to it, run `skiff lab reset {name}`");
-        crate::console::report_if_piped(&format!(
+        skiff_util::console::report_if_piped(&format!(
             "saved a state of the lab in {}; {advice}",
             dir.display()
         ));

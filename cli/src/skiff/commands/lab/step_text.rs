@@ -3,9 +3,9 @@
 //! still waiting.
 
 use skiff_diagnosis::slow::{Progress, SCHEDULER, Step};
+use skiff_util::console::escape_controls;
 
 use super::step_diff;
-use crate::console::escape_controls;
 
 /// The width of the screen, in columns.
 const SCREEN_WIDTH: usize = 80;

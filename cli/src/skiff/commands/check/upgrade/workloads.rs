@@ -256,7 +256,7 @@ fn restricting_options(options: &[String]) -> String {
 
 fn check_claim(usage: &ClaimUsage) -> Option<Finding> {
     let capacity = account::unenforced_capacity(&usage.volume)?;
-    let subject = crate::volumes::shown(&usage.volume);
+    let subject = skiff_lifecycle::backup::volumes::shown(&usage.volume);
     if usage.bytes.is_none() {
         let message = "the claim cannot be measured, so it may hold more than its capacity";
         let fix = "check that the volume's node is ready, and run skiff check again";

@@ -18,8 +18,8 @@ use skiff_apiserver::authz::node::{NODE_USER_PREFIX, user_name};
 use skiff_apiserver::pki::ServiceAccountKey;
 use skiff_apiserver::pki::revocation::{Revocation, Revocations, Target, is_used_by_masters};
 use skiff_lifecycle::access::ACCOUNTS;
+use skiff_util::console::print_advice;
 
-use crate::console::print_advice;
 use crate::skiff::commands::{lab, user};
 use crate::skiff::{access, revocations};
 pub(crate) use machines::is_agent_upgraded;

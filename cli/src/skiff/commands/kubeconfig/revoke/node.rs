@@ -19,9 +19,9 @@ use skiff_apiserver::node_exposure::NodeExposure;
 use skiff_apiserver::pki::ServiceAccountKey;
 use skiff_apiserver::pki::revocation::{Revocations, Target};
 use skiff_client::Api;
+use skiff_util::console::print_advice;
 
 use super::{Planned, file};
-use crate::console::print_advice;
 use crate::skiff::access::ignore_status_code;
 use crate::skiff::commands::{member, token};
 
