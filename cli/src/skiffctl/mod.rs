@@ -55,8 +55,8 @@ pub fn main() -> ExitCode {
 /// Prints an error and returns its exit code. Prints nothing if the error only means that the
 /// output was closed.
 fn report_error(error: &anyhow::Error) -> ExitCode {
-    if crate::console::is_stdout_closed(error) {
-        return ExitCode::from(crate::console::EXIT_STDOUT_CLOSED);
+    if skiff_util::console::is_stdout_closed(error) {
+        return ExitCode::from(skiff_util::console::EXIT_STDOUT_CLOSED);
     }
     eprintln!("{}", shared::errors::format_error(error));
     ExitCode::from(shared::errors::exit_code_of(error))

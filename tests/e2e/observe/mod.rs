@@ -26,7 +26,7 @@ const COLLECTOR: &str = "127.0.0.1:4318";
 static LAB: Shared<Lab> = Shared::new(|| {
     let mut lab = Lab::planned();
     lab.set("SKIFF_LOG_FORMAT", "json");
-    lab.set("SKIFF_LOG", "info,skiff_apiserver::request_handler=debug,skiff_agent::server=debug");
+    lab.set("SKIFF_LOG", "info,skiff_apiserver::server::handler=debug,skiff_agent::server=debug");
     lab.set("SKIFF_OTLP_ENDPOINT", format!("http://{COLLECTOR}"));
     // The test of the monitoring example runs the host's Prometheus in a pod.
     lab.set("SKIFF_SHARE", "/usr");

@@ -160,7 +160,7 @@ fn run_diff_tool(live: &Path, merged: &Path) -> anyhow::Result<ExitCode> {
         Some(0) => Ok(ExitCode::SUCCESS),
         Some(1) => Ok(ExitCode::FAILURE),
         None if status.signal() == Some(Signal::SIGPIPE as i32) => {
-            Ok(crate::console::EXIT_STDOUT_CLOSED.into())
+            Ok(skiff_util::console::EXIT_STDOUT_CLOSED.into())
         }
         _ => bail!("the diff tool {program:?} failed: {status}"),
     }

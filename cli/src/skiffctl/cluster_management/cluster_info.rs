@@ -7,8 +7,8 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use skiff_api::untyped::{Place as _, items};
+use skiff_util::console::{Style, print_styled};
 
-use crate::console::{Style, print_styled};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::output::{hide_managed_fields, json_text};
 use crate::skiffctl::shared::target;

@@ -14,11 +14,11 @@ use kube::Client;
 use kube::client::Body;
 use parking_lot::Mutex;
 use serde_json::Value;
+use skiff_util::console::{Style, print_styled_error};
 
 use super::discover::{Kind, Kinds};
 use super::errors::{Advice, Unanswered};
 use super::{duration, kubeconfig, origin, request};
-use crate::console::{Style, print_styled_error};
 use crate::skiffctl::args::{DryRun, GlobalArgs};
 
 /// The maximum number of retries of a request. A request is retried only if the server asks for it

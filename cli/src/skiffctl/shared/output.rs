@@ -10,11 +10,11 @@ use base64::Engine as _;
 use serde_json::{Value, json};
 use skiff_api::jsonpath::Template;
 use skiff_api::meta;
+use skiff_util::console::write_raw;
 
 use super::discover::Kind;
 use super::{go_template, tabs};
-pub(crate) use crate::console::escape_controls;
-use crate::console::write_raw;
+pub(crate) use skiff_util::console::escape_controls;
 
 #[derive(Debug)]
 pub(crate) enum Format {

@@ -168,7 +168,7 @@ async fn print_container_log(
             if !line.ends_with(b"\n") {
                 line.push(b'\n');
             }
-            crate::console::write_raw(&line);
+            skiff_util::console::write_raw(&line);
             line.truncate(prefix_length);
         }
         return Ok(());
@@ -179,7 +179,7 @@ async fn print_container_log(
         if length == 0 {
             return Ok(());
         }
-        crate::console::write_raw(&buffer[..length]);
+        skiff_util::console::write_raw(&buffer[..length]);
     }
 }
 

@@ -226,10 +226,10 @@ async fn follow_build_progress(response: Response<Incoming>) -> anyhow::Result<S
                 built.clone_into(&mut id);
             }
             if let Some(text) = event["stream"].as_str() {
-                crate::console::write_error_verbatim(text);
+                skiff_util::console::write_error_verbatim(text);
             } else if let Some(status) = event["status"].as_str().filter(|_| is_terminal) {
                 let line = format_status_line(status, &event["progressDetail"]);
-                crate::console::overwrite_error_line(&line);
+                skiff_util::console::overwrite_error_line(&line);
             }
         }
     }

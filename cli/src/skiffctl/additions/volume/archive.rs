@@ -18,6 +18,10 @@ use skiff_api::volume_transfer::Transfer;
 use skiff_client::Api;
 use skiff_controllers::snapshot::{Group, Snapshot};
 use skiff_lifecycle::backup::Messages;
+use skiff_lifecycle::backup::volumes::replacement::{Facts, Plan, plan_replacement};
+use skiff_lifecycle::backup::volumes::{
+    self, Agent, Endangered, check_room, home_among, node_named, shown, targets, unmark, update,
+};
 use skiff_util::files::output::Output;
 use skiff_util::files::room::Thresholds;
 
@@ -31,10 +35,6 @@ use super::whole_backup;
 use super::{bound_volume_name, find_volume, resolve_volume_name, strip_claim_prefix};
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::volumes::replacement::{Facts, Plan, plan_replacement};
-use crate::volumes::{
-    self, Agent, Endangered, check_room, home_among, node_named, shown, targets, unmark, update,
-};
 use skiff_util::files::progress::{Progress, size};
 
 /// The maximum time to wait for a new claim to get its volume.

@@ -6,11 +6,11 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::{Client, ResourceExt};
 use skiff_api::volume::{home, is_home};
 use skiff_api::volume_transfer::{Transfer, copies};
+use skiff_lifecycle::backup::volumes::{self, Agent, claim, home_among, node_named, shown};
 
 use super::on_disk::{is_directory_lost, warn_about_orphaned_directories};
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::output::align_columns;
-use crate::volumes::{self, Agent, claim, home_among, node_named, shown};
 use skiff_util::files::progress::size;
 
 #[derive(Debug, Args)]

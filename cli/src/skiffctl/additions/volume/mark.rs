@@ -13,10 +13,10 @@ use kube::{Client, ResourceExt};
 use skiff_api::pod::spec;
 use skiff_api::volume::home;
 use skiff_api::volume_transfer::{COPIES, TRANSFER, Transfer, blocked, copies};
+use skiff_lifecycle::backup::volumes::{Endangered, shown, unmark, update, wait_for_removed_pods};
 
 use crate::skiffctl::shared::connect::warn;
-use crate::volumes::{Endangered, shown, unmark, update, wait_for_removed_pods};
-pub(super) use crate::volumes::{attempt, is_running, pods_of};
+pub(super) use skiff_lifecycle::backup::volumes::{attempt, is_running, pods_of};
 
 /// This error means that the user pressed Ctrl-C.
 #[derive(Debug, thiserror::Error)]

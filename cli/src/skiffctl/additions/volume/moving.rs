@@ -12,6 +12,10 @@ use kube::{Client, ResourceExt};
 use skiff_api::pod::spec;
 use skiff_api::volume::{CREATED, claim_name, home, is_home, is_shared, size_limit};
 use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer, copies};
+use skiff_lifecycle::backup::volumes::{
+    self, Agent, check_room, claim, home_among, node_named, relocate, shown, targets, unmark,
+    update,
+};
 
 use super::mark::{
     Interrupted, SpareCopy, attempt, check_volume_unused, pods_of, record_spare_copy,
@@ -23,10 +27,6 @@ use super::on_disk::{
 };
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::errors::Failures;
-use crate::volumes::{
-    self, Agent, check_room, claim, home_among, node_named, relocate, shown, targets, unmark,
-    update,
-};
 use skiff_util::files::progress::{Progress, size};
 
 #[derive(Debug, Args)]

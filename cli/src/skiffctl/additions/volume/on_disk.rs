@@ -6,9 +6,9 @@ use kube::{Client, ResourceExt};
 use skiff_api::node::is_ready;
 use skiff_api::volume::{LOCAL_VOLUMES_DIR, home, is_home, was_created};
 use skiff_api::volume_transfer::copies;
+use skiff_lifecycle::backup::volumes::{Agent, claim, home_among, names, shown};
 
 use crate::skiffctl::shared::connect::warn;
-use crate::volumes::{Agent, claim, home_among, names, shown};
 
 /// Whether the volume's directory was created earlier, and its home node confirms that the
 /// directory no longer exists.

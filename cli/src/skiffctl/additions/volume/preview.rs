@@ -7,9 +7,8 @@ use std::io::{Cursor, Read};
 
 use anyhow::Context;
 use flate2::read::MultiGzDecoder;
+use skiff_lifecycle::backup::volumes::replacement::tar_has_files;
 use tokio::io::{AsyncRead, AsyncReadExt};
-
-use crate::volumes::replacement::tar_has_files;
 
 /// A stream with a tar archive, which may be compressed with gzip.
 pub(super) type Archive = Box<dyn AsyncRead + Unpin>;

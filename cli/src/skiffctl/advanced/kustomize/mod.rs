@@ -58,7 +58,7 @@ pub(crate) async fn run(_: &Session, args: KustomizeArgs) -> anyhow::Result<()> 
             std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
         }
         None => {
-            crate::console::write_raw(text);
+            skiff_util::console::write_raw(text);
             Ok(())
         }
     }

@@ -565,8 +565,8 @@ fn print_merged_kubeconfig(
         "yaml" => print_yaml(&merged)?,
         "json" => print!("{}", json_text(merged)?),
         other => match Format::parse(other)? {
-            Format::JsonPath(template) => crate::console::write_raw(template.render(&merged)),
-            Format::Go(template) => crate::console::write_raw(template.render(&merged)?),
+            Format::JsonPath(template) => skiff_util::console::write_raw(template.render(&merged)),
+            Format::Go(template) => skiff_util::console::write_raw(template.render(&merged)?),
             _ => bail!("--output {other:?} must be one of: yaml, json, jsonpath=…, go-template=…"),
         },
     }
