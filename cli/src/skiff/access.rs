@@ -13,7 +13,7 @@ use kube::Client;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use skiff_api::kubeconfig::CLUSTERS;
-use skiff_apiserver::pki::kubeconfig::{self, Kubeconfig};
+use skiff_apiserver::pki::kubeconfig::{self, CLUSTER, Kubeconfig};
 use skiff_apiserver::pki::revocation::Revocations;
 use skiff_apiserver::pki::revocation::storage::RevocationFile;
 use skiff_apiserver::pki::{self, CertificateAuthority, Issued};
@@ -102,7 +102,7 @@ fn read_credentials(
     let ca = read_ca(&keys)?;
     let server = match find_lab(dir)? {
         Some(lab) => format!("https://127.0.0.1:{}", lab.plan.port),
-        None => master_url(dir)?,
+        None => master_url(dir, ca.certificate_pem())?,
     };
     Ok(Kubeconfig { server, ca_pem: ca.certificate_pem().into(), identity: identity(&ca, &keys)? })
 }
@@ -183,14 +183,24 @@ pub(super) fn find_lab(dir: &Path) -> anyhow::Result<Option<Lab>> {
     }))
 }
 
-fn master_url(dir: &Path) -> anyhow::Result<String> {
-    let url = pki::files::read(&dir.join(pki::URL_FILE))?.with_context(|| {
+fn master_url(dir: &Path, ca_pem: &str) -> anyhow::Result<String> {
+    if let Some(url) = pki::files::read(&dir.join(pki::URL_FILE))? {
+        return Ok(url.trim().to_owned());
+    }
+
+    // A data directory may have the URL only in `admin.kubeconfig`. A restart would write the
+    // missing file, but `skiff check` runs before an upgrade, while the old master still serves.
+    let file = kubeconfig::read(&dir.join(kubeconfig::FILE)).unwrap_or_default();
+    let others = CLUSTERS.entries(&file).iter().filter_map(|entry| entry.get("cluster"));
+    let mut clusters = CLUSTERS.get(&file, CLUSTER).into_iter().chain(others);
+    let own_cluster = clusters.find(|cluster| kubeconfig::trusts(cluster, ca_pem));
+    let url = own_cluster.and_then(|cluster| cluster.get("server")?.as_str());
+    url.map(str::to_owned).with_context(|| {
         format!(
             "the master in {} has not recorded its URL; start or restart that master",
             dir.display()
         )
-    })?;
-    Ok(url.trim().to_owned())
+    })
 }
 
 fn read_single_cluster_kubeconfig(path: &Path) -> anyhow::Result<Kubeconfig> {
@@ -235,6 +245,9 @@ mod tests {
         file["users"].as_array_mut().unwrap().insert(0, json!({"name": "alice", "user": {}}));
         fs::write(&path, file.to_string()).unwrap();
         assert_eq!(parts(read_admin_credentials(dir).unwrap()), expected, "other entries");
+
+        fs::remove_file(dir.join(pki::URL_FILE)).unwrap();
+        assert_eq!(parts(read_admin_credentials(dir).unwrap()), expected, "no file with the URL");
 
         fs::remove_file(dir.join("pki/ca.key")).unwrap();
         assert!(read_admin_credentials(dir).is_err(), "nothing tells the two clusters apart");
