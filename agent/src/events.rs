@@ -12,17 +12,17 @@
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
 use kube::api::ObjectMeta;
 use skiff_client::RecorderOptions;
-pub use skiff_client::Severity;
+pub(crate) use skiff_client::Severity;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 /// Queues Events, which a background task writes to the API. Cloning a recorder is cheap.
 #[derive(Clone)]
-pub struct Recorder(skiff_client::Recorder);
+pub(crate) struct Recorder(skiff_client::Recorder);
 
 /// Identifies the object that a Kubernetes Event is about, such as a pod or a node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub struct About {
+pub(crate) struct About {
     kind: String,
     namespace: String,
     name: String,
@@ -33,7 +33,7 @@ pub struct About {
 
 impl About {
     /// Refers to a pod, or to one of the pod's containers if `container` is given.
-    pub fn pod(pod: &Pod, container: Option<&str>) -> Self {
+    pub(crate) fn pod(pod: &Pod, container: Option<&str>) -> Self {
         let field_path = container.map(|name| {
             let spec = pod.spec.as_ref();
             let inits = spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
@@ -70,7 +70,7 @@ impl About {
 impl Recorder {
     /// Returns a recorder, and the task that writes the recorded Events with this node as their
     /// source.
-    pub fn new(
+    pub(crate) fn new(
         client: kube::Client,
         node: String,
         cancel: CancellationToken,
@@ -82,12 +82,13 @@ impl Recorder {
     }
 
     /// Returns a recorder for tests, which only logs Events and does not write them to the API.
-    pub fn silent() -> Self {
+    #[cfg(test)]
+    pub(crate) fn silent() -> Self {
         Self(skiff_client::Recorder::silent())
     }
 
     /// Records an event about a pod or one of its containers.
-    pub fn pod(
+    pub(crate) fn pod(
         &self,
         pod: &Pod,
         container: Option<&str>,
@@ -99,13 +100,19 @@ impl Recorder {
     }
 
     /// Records an event about the node.
-    pub fn node(&self, node: &Node, severity: Severity, reason: &str, message: impl Into<String>) {
+    pub(crate) fn node(
+        &self,
+        node: &Node,
+        severity: Severity,
+        reason: &str,
+        message: impl Into<String>,
+    ) {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         self.about(About::node(name), severity, reason, message);
     }
 
     /// Records an event about any object.
-    pub fn about(
+    pub(crate) fn about(
         &self,
         about: About,
         severity: Severity,

@@ -40,18 +40,18 @@ pub mod cgroup;
 pub mod cluster_settings;
 pub mod config;
 mod dbus;
-pub mod devices;
-pub mod env;
+mod devices;
+mod env;
 mod error;
-pub mod events;
-pub mod eviction;
+mod events;
+mod eviction;
 pub mod hollow;
-pub mod images;
+mod images;
 pub mod instance;
 mod join;
-pub mod layout;
+mod layout;
 mod mesh;
-pub mod metrics;
+mod metrics;
 pub mod name;
 mod namespace_lock;
 pub mod node;
@@ -59,19 +59,19 @@ pub mod oom_score;
 pub mod pause;
 mod plugins;
 pub mod pod;
-pub mod probe;
+mod probe;
 mod publish;
 mod revision;
 pub mod runtime;
 pub mod selinux;
 pub mod server;
-pub mod shutdown;
+mod shutdown;
 pub mod slow_motion;
 mod teardown;
 mod time;
 mod tls;
 mod tree_size;
-pub mod usage;
+mod usage;
 pub mod volume;
 
 #[cfg(test)]
@@ -80,7 +80,7 @@ mod tests;
 pub use agent::{PodCidrChanged, run};
 pub use config::Config;
 pub use join::{
-    JoinError, JoinToken, Joined, Renewal, RequestError, ServerError, TokenError, has_joined, join,
+    JoinError, Joined, Renewal, RequestError, ServerError, TokenError, has_joined, join,
     token_client,
 };
 pub use namespace_lock::{NamespaceLock, NamespaceLockError};

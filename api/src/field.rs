@@ -12,7 +12,7 @@ use serde_json::Value;
 
 /// The validation message for an update that changes an immutable field. Such a field must stay the
 /// same after the object was created.
-pub const IMMUTABLE: &str = "field is immutable";
+pub(crate) const IMMUTABLE: &str = "field is immutable";
 
 /// Path of a value in its object, such as `spec.containers[0].name`.
 #[derive(Clone, Copy)]
@@ -205,7 +205,7 @@ impl Errors {
     }
 
     /// Records one [`Errors::invalid`] error for each of the messages.
-    pub fn invalid_each(&mut self, path: &Path<'_>, value: &str, messages: Vec<String>) {
+    pub(crate) fn invalid_each(&mut self, path: &Path<'_>, value: &str, messages: Vec<String>) {
         for message in messages {
             self.invalid(path, value, message);
         }
@@ -290,7 +290,12 @@ impl Errors {
     }
 
     /// Records an error if `value` is missing, is empty, or is not one of the `supported` values.
-    pub fn required_one_of(&mut self, path: &Path<'_>, value: Option<&str>, supported: &[&str]) {
+    pub(crate) fn required_one_of(
+        &mut self,
+        path: &Path<'_>,
+        value: Option<&str>,
+        supported: &[&str],
+    ) {
         match value {
             None | Some("") => self.required(path, ""),
             set => self.one_of(path, set, supported),
@@ -298,7 +303,7 @@ impl Errors {
     }
 
     /// Records an error if `value` is negative.
-    pub fn non_negative(&mut self, path: &Path<'_>, value: impl Into<i64>) {
+    pub(crate) fn non_negative(&mut self, path: &Path<'_>, value: impl Into<i64>) {
         let value = value.into();
         if value < 0 {
             self.invalid(path, value, "must be greater than or equal to 0");
@@ -314,7 +319,7 @@ impl Errors {
     }
 
     /// Records an error if `value` is outside the range `min..=max`.
-    pub fn in_range(&mut self, path: &Path<'_>, value: impl Into<i64>, min: i64, max: i64) {
+    pub(crate) fn in_range(&mut self, path: &Path<'_>, value: impl Into<i64>, min: i64, max: i64) {
         let value = value.into();
         if !(min..=max).contains(&value) {
             self.invalid(path, value, format!("must be between {min} and {max}, inclusive"));

@@ -125,7 +125,7 @@ impl Indexes {
     }
 
     /// Returns the lowest index that is both in this set and in `other`, if there is any.
-    pub fn first_shared(&self, other: &Self) -> Option<i32> {
+    pub(crate) fn first_shared(&self, other: &Self) -> Option<i32> {
         self.overlapping_ranges(other).first().map(|(first, _)| *first)
     }
 

@@ -64,7 +64,7 @@ pub fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
 
 /// Returns the object's `metadata` for writing. If `metadata` is missing or is not a JSON object,
 /// it first becomes an empty object.
-pub fn metadata_mut(object: &mut Map<String, Value>) -> &mut Map<String, Value> {
+pub(crate) fn metadata_mut(object: &mut Map<String, Value>) -> &mut Map<String, Value> {
     let metadata = object.entry("metadata").or_insert_with(|| json!({}));
     if !metadata.is_object() {
         *metadata = json!({});

@@ -15,7 +15,7 @@ pub const ANNOTATION: &str = "volume.beta.kubernetes.io/mount-options";
 pub const READ_ONLY: &str = "ro";
 
 /// The restrictions, besides [`READ_ONLY`], that the kernel applies to each mount separately.
-pub const FLAGS: [&str; 4] = ["nodev", "noexec", "nosuid", "nosymfollow"];
+pub(crate) const FLAGS: [&str; 4] = ["nodev", "noexec", "nosuid", "nosymfollow"];
 
 /// The options that restrict nothing, so that a directory can do without them.
 const HARMLESS: &str = "async atime auto bind debug defaults dev diratime dirsync discard exec \

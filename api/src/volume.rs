@@ -80,7 +80,7 @@ pub fn class_of_claim(claim: &PersistentVolumeClaim) -> Option<&str> {
 
 /// Returns the name of the claim's StorageClass like [`class_of_claim`], but takes the claim as
 /// JSON.
-pub fn class_of_untyped_claim(claim: &serde_json::Value) -> Option<&str> {
+pub(crate) fn class_of_untyped_claim(claim: &serde_json::Value) -> Option<&str> {
     crate::meta::annotation(claim, CLASS_ANNOTATION)
         .or_else(|| claim["spec"]["storageClassName"].as_str())
 }

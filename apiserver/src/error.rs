@@ -163,7 +163,7 @@ impl ApiError {
     }
 
     /// Creates a 404 error for a URL path that does not refer to any resource of this server.
-    pub fn no_such_resource() -> Self {
+    pub(crate) fn no_such_resource() -> Self {
         Self::new(
             StatusCode::NOT_FOUND,
             "NotFound",
@@ -172,7 +172,7 @@ impl ApiError {
     }
 
     /// Creates a 409 error for a new object whose name is already in use.
-    pub fn already_exists(group: &str, resource: &str, name: &str) -> Self {
+    pub(crate) fn already_exists(group: &str, resource: &str, name: &str) -> Self {
         let message = format!("{} {name:?} already exists", group_qualified_name(resource, group));
         Self::new(StatusCode::CONFLICT, "AlreadyExists", message)
             .with_object_details(group, resource, name)
@@ -244,7 +244,7 @@ impl ApiError {
     }
 
     /// Creates a 401 error for a request that could not be authenticated.
-    pub fn unauthorized() -> Self {
+    pub(crate) fn unauthorized() -> Self {
         Self::new(StatusCode::UNAUTHORIZED, "Unauthorized", "Unauthorized")
     }
 
@@ -256,12 +256,12 @@ impl ApiError {
 
     /// Creates a 410 error for a watch or list whose requested revision is too old. The store no
     /// longer keeps that revision.
-    pub fn too_old(wanted: u64, oldest: u64) -> Self {
+    pub(crate) fn too_old(wanted: u64, oldest: u64) -> Self {
         Self::expired(format!("too old resource version: {wanted} ({oldest})"))
     }
 
     /// Creates a 405 error for an HTTP method that the resource does not support.
-    pub fn method_not_allowed() -> Self {
+    pub(crate) fn method_not_allowed() -> Self {
         Self::new(
             StatusCode::METHOD_NOT_ALLOWED,
             "MethodNotAllowed",
@@ -271,7 +271,7 @@ impl ApiError {
 
     /// Creates a 415 error for a request body in an unsupported format. `accepted` lists the
     /// supported media types.
-    pub fn unsupported_media_type(accepted: &[&str]) -> Self {
+    pub(crate) fn unsupported_media_type(accepted: &[&str]) -> Self {
         let message = format!(
             "the body of the request was in an unknown format - accepted media types include: {}",
             accepted.join(", ")
@@ -281,7 +281,7 @@ impl ApiError {
 
     /// Creates a 406 error for a client that requests an unsupported response format. `accepted`
     /// lists the supported media types.
-    pub fn not_acceptable(accepted: &[&str]) -> Self {
+    pub(crate) fn not_acceptable(accepted: &[&str]) -> Self {
         let message =
             format!("only the following media types are accepted: {}", accepted.join(", "));
         Self::new(StatusCode::NOT_ACCEPTABLE, "NotAcceptable", message)
@@ -334,7 +334,7 @@ impl ApiError {
 
     /// Creates a 502 Bad Gateway error. It means that the API server called another component, such
     /// as a node's agent, and that the call failed.
-    pub fn bad_gateway(message: impl Into<String>) -> Self {
+    pub(crate) fn bad_gateway(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_GATEWAY, "InternalError", message)
     }
 

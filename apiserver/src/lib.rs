@@ -34,7 +34,7 @@ mod limits;
 
 mod registry;
 
-pub mod admission;
+mod admission;
 mod allocate;
 mod stored;
 
@@ -45,7 +45,7 @@ mod extensions;
 mod masters;
 mod monitoring;
 pub mod pki;
-pub mod stream;
+mod stream;
 
 mod additions;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -53,14 +53,11 @@ pub mod fuzzing;
 
 pub use additions::slow_motion::CurrentPass;
 pub use additions::{
-    backup, join, key_rotation, master_reports, members, node_exposure, recovery,
-    scheduled_backups, scheduling,
+    backup, join, key_rotation, master_reports, members, node_exposure, recovery, scheduled_backups,
 };
 pub use config::Config;
-pub use discovery::KUBERNETES_VERSION;
 pub use masters::{cluster_id, cluster_settings};
-pub use monitoring::audit;
-pub use request::{info, negotiate, user};
+pub use request::user;
 pub use start::{ApiServer, StartError, open_pki, serve, start};
 pub use stored::object::write_of;
 pub use stored::object_keys;

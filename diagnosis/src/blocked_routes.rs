@@ -90,7 +90,7 @@ struct BackendRef {
 }
 
 /// Returns the ingress rule that admits the gateway to one port of a pod, as YAML on one line.
-pub fn rule_for_gateway(protocol: &str, port: impl std::fmt::Display) -> String {
+pub(crate) fn rule_for_gateway(protocol: &str, port: impl std::fmt::Display) -> String {
     format!(
         "{{from: [{{namespaceSelector: {{matchLabels: {{kubernetes.io/metadata.name: \
          {NAMESPACE}}}}}, podSelector: {{matchLabels: {{{POD_LABEL}: {NAME}}}}}}}], ports: \

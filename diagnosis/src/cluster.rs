@@ -69,7 +69,7 @@ impl Cluster {
 
     /// Returns whether the user of this cache may read objects of this kind. If not, an object that
     /// is missing from the cache may still exist in the real cluster.
-    pub fn may_read(&self, kind: Kind) -> bool {
+    pub(crate) fn may_read(&self, kind: Kind) -> bool {
         !self.hidden_kinds.contains(&kind)
     }
 

@@ -218,7 +218,7 @@ impl Reach {
 impl ImageFacts {
     /// Returns whether the image name in the spec now refers to a different image than the
     /// container is running.
-    pub fn is_rebuilt(&self) -> bool {
+    pub(crate) fn is_rebuilt(&self) -> bool {
         self.running.is_some() && self.tagged.is_some() && self.running != self.tagged
     }
 }

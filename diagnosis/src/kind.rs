@@ -68,7 +68,7 @@ kinds! {
 
 impl Kind {
     /// The kinds that route requests to Services: Ingress, and the routes of the Gateway API.
-    pub const ROUTES: &[Self] = &[
+    pub(crate) const ROUTES: &[Self] = &[
         Self::Ingress,
         Self::HTTPRoute,
         Self::GRPCRoute,
@@ -79,7 +79,7 @@ impl Kind {
 
     /// The kinds of policies and routes that a trace also shows if a pod is a member of the service
     /// mesh.
-    pub const MESH: &[Self] = &[
+    pub(crate) const MESH: &[Self] = &[
         Self::TrafficPolicy,
         Self::PeerAuthentication,
         Self::AuthorizationPolicy,
@@ -89,7 +89,7 @@ impl Kind {
 
     /// The kinds that pods refer to, such as ConfigMap, and the kinds that act on pods, such as
     /// HorizontalPodAutoscaler.
-    pub const RELATED: &[Self] = &[
+    pub(crate) const RELATED: &[Self] = &[
         Self::ConfigMap,
         Self::Secret,
         Self::ServiceAccount,

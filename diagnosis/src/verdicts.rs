@@ -37,7 +37,8 @@ pub fn subjects(cluster: &Cluster) -> Vec<Key> {
 
 /// Returns the reason why the object `key` is unhealthy, or `None` if the checks of
 /// `skiffctl trace` find no warning and no failure.
-pub fn verdict(cluster: &Cluster, key: &Key, answers: &Answers) -> Option<Verdict> {
+#[cfg(test)]
+pub(crate) fn verdict(cluster: &Cluster, key: &Key, answers: &Answers) -> Option<Verdict> {
     let mut verdicts = of_trace(cluster, key, answers).into_iter();
     verdicts.rfind(|(subject, _)| subject == key).map(|(_, verdict)| verdict)
 }

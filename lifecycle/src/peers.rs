@@ -30,7 +30,7 @@ const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
 const THOROUGH_TIMEOUT: Duration = Duration::from_secs(6);
 /// The timeout for a request about the members of the Raft group. A master responds to such a
 /// request even if its group has no leader.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How thoroughly other masters are queried.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -296,7 +296,7 @@ pub(crate) fn vpn_addresses(family: Family) -> Vec<IpAddr> {
 
 /// Watches the routes to the service ranges, and restores them whenever they are changed or
 /// removed. Runs until `cancel` is cancelled.
-pub async fn keep_routes(
+pub(crate) async fn keep_routes(
     service_cidr: Cidrs,
     node_ips: Ips,
     cancel: CancellationToken,
@@ -364,7 +364,7 @@ async fn remove_route(handle: &Handle, route: RouteMessage) -> Result<(), HostEr
 }
 
 /// Removes all routes that the Service proxy has added, in both IP families.
-pub async fn remove_service_routes() -> Result<(), HostError> {
+pub(crate) async fn remove_service_routes() -> Result<(), HostError> {
     let handle = connect_to_netlink()?;
     for family in Family::ALL {
         for route in observe_routes(&handle, family).await?.into_iter().filter(is_proxy_route) {

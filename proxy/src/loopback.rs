@@ -32,7 +32,7 @@ pub fn open_loopback() -> Result<(), SettingError> {
 
 /// Reverts [`open_loopback`]. The proxy calls this function when it finds that the chain
 /// `loopback-guard` was removed.
-pub fn close_loopback() -> Result<(), SettingError> {
+pub(crate) fn close_loopback() -> Result<(), SettingError> {
     Setting::new(ROUTE_LOCALNET, "0").apply().map(drop)
 }
 
@@ -72,7 +72,7 @@ fn set_route_localnet_for_pods(value: &str) {
 ///
 /// The values are also written to a file in the data directory. The proxy's nftables table contains
 /// them too, but other processes can remove that table.
-pub async fn former_settings(data_dir: &Path) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn former_settings(data_dir: &Path) -> anyhow::Result<Vec<String>> {
     let file = former_settings_file(data_dir);
     let former = match read_saved_settings(&file).await? {
         Some(saved) => saved,
@@ -84,7 +84,7 @@ pub async fn former_settings(data_dir: &Path) -> anyhow::Result<Vec<String>> {
 
 /// Restores the values that the kernel settings had before the proxy changed them. This function
 /// must run before the chain `loopback-guard` is removed.
-pub async fn restore_settings(data_dir: &Path) -> anyhow::Result<()> {
+pub(crate) async fn restore_settings(data_dir: &Path) -> anyhow::Result<()> {
     let file = former_settings_file(data_dir);
     set_route_localnet_for_pods("0");
     for setting in read_saved_settings(&file).await?.unwrap_or_default() {

@@ -77,7 +77,7 @@ impl Rules {
 
     /// Sets the node's topology zone. If the zone has changed, the next update replaces the
     /// nftables rules of all Services.
-    pub fn set_zone(&mut self, zone: Option<String>) {
+    pub(crate) fn set_zone(&mut self, zone: Option<String>) {
         if self.node.zone != zone {
             self.node.zone = zone;
             self.distrust();
@@ -148,7 +148,7 @@ impl Rules {
     }
 
     /// Forgets which rules are in the kernel, so that the next pass loads the whole table.
-    pub fn distrust(&mut self) {
+    pub(crate) fn distrust(&mut self) {
         self.applied = None;
     }
 

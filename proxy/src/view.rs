@@ -139,7 +139,7 @@ pub struct Service {
 impl Service {
     /// Returns whether the Service has a cluster IP of this IP family. A Service without cluster
     /// IPs belongs to both families.
-    pub fn has_family(&self, family: Family) -> bool {
+    pub(crate) fn has_family(&self, family: Family) -> bool {
         self.cluster_ips.is_empty() || self.cluster_ips.iter().any(|ip| Family::of(*ip) == family)
     }
 }
@@ -234,12 +234,12 @@ impl View {
     }
 
     /// Returns the name of the Service that has this cluster IP.
-    pub fn at_cluster_ip(&self, ip: IpAddr) -> Option<&ObjectName> {
+    pub(crate) fn at_cluster_ip(&self, ip: IpAddr) -> Option<&ObjectName> {
         self.by_cluster_ip.get(&ip)
     }
 
     /// Returns the names of the Services that have an endpoint at this address.
-    pub fn at_endpoint_ip(&self, ip: IpAddr) -> impl Iterator<Item = &ObjectName> {
+    pub(crate) fn at_endpoint_ip(&self, ip: IpAddr) -> impl Iterator<Item = &ObjectName> {
         self.by_endpoint_ip.get(&ip).into_iter().flat_map(BTreeMap::keys)
     }
 
@@ -337,7 +337,7 @@ impl View {
 
     /// Removes an EndpointSlice. Returns the name of its Service, or `None` if the EndpointSlice
     /// was not in the view.
-    pub fn remove_slice(&mut self, name: &ObjectName) -> Option<ObjectName> {
+    pub(crate) fn remove_slice(&mut self, name: &ObjectName) -> Option<ObjectName> {
         let owner = self.service_by_slice.remove(name)?;
         let entry = self.entries.get_mut(&owner)?;
         let slice = entry.slices.remove(&name.name)?;
@@ -374,7 +374,7 @@ impl View {
 
     /// Removes the Services that are missing from a new, complete list of all Services. Returns the
     /// names of the removed Services.
-    pub fn retain_services(&mut self, listed: &BTreeSet<ObjectName>) -> Vec<ObjectName> {
+    pub(crate) fn retain_services(&mut self, listed: &BTreeSet<ObjectName>) -> Vec<ObjectName> {
         let mut deleted = Vec::new();
         for (name, entry) in &self.entries {
             if entry.service.is_some() && !listed.contains(name) {
@@ -390,7 +390,7 @@ impl View {
 
     /// Removes the EndpointSlices that are missing from a new, complete list of all EndpointSlices.
     /// Returns the names of the affected Services.
-    pub fn retain_slices(&mut self, listed: &BTreeSet<ObjectName>) -> Vec<ObjectName> {
+    pub(crate) fn retain_slices(&mut self, listed: &BTreeSet<ObjectName>) -> Vec<ObjectName> {
         let known = self.service_by_slice.keys();
         let mut deleted: Vec<_> = known.filter(|name| !listed.contains(name)).cloned().collect();
         deleted.sort();
@@ -415,7 +415,7 @@ pub(crate) fn lock_for_writing(view: &RwLock<View>) -> RwLockWriteGuard<'_, View
 }
 
 /// Extracts the fields that the proxy uses from a Service of the API.
-pub fn read_service(service: &core::Service) -> Service {
+pub(crate) fn read_service(service: &core::Service) -> Service {
     let Some(spec) = &service.spec else { return Service::default() };
 
     // An ExternalName Service is only an alias in DNS, so it needs no other field.
@@ -536,7 +536,7 @@ fn nonzero_port_number(number: Option<i32>) -> Option<u16> {
 
 /// Extracts the fields that the proxy uses from an EndpointSlice of the API. Returns them together
 /// with the name of the slice's Service, or `None` if the slice belongs to no Service.
-pub fn read_slice(slice: &discovery::EndpointSlice) -> Option<(ObjectName, Slice)> {
+pub(crate) fn read_slice(slice: &discovery::EndpointSlice) -> Option<(ObjectName, Slice)> {
     let namespace = slice.metadata.namespace.as_deref()?;
     let labels = slice.metadata.labels.as_ref()?;
     let service = ObjectName::new(namespace, labels.get("kubernetes.io/service-name")?);

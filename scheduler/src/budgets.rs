@@ -41,7 +41,7 @@ impl BudgetInfo {
 
 impl Budgets {
     /// Adds or replaces a budget.
-    pub fn upsert(&mut self, budget: &PodDisruptionBudget) {
+    pub(crate) fn upsert(&mut self, budget: &PodDisruptionBudget) {
         let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
         let status = budget.status.clone().unwrap_or_default();
         let info = BudgetInfo {
@@ -65,7 +65,7 @@ impl Budgets {
 
     /// Subtracts the eviction of `pod` from the budgets that protect the pod. This keeps the
     /// budgets correct until their next status update includes the eviction.
-    pub fn use_for(&mut self, pod: &PodInfo) {
+    pub(crate) fn use_for(&mut self, pod: &PodInfo) {
         for budget in self.0.values_mut().filter(|budget| budget.is_reduced_by_evicting(pod)) {
             budget.disruptions_allowed -= 1;
             budget.disrupted_pods.insert(pod.name.clone());
@@ -74,7 +74,7 @@ impl Budgets {
 
     /// Simulates evicting `pods` one after another. Returns for each pod whether its eviction would
     /// violate a budget.
-    pub fn violated_by<'a>(&self, pods: impl Iterator<Item = &'a PodInfo>) -> Vec<bool> {
+    pub(crate) fn violated_by<'a>(&self, pods: impl Iterator<Item = &'a PodInfo>) -> Vec<bool> {
         // Each budget is paired with the number of disruptions that it still allows.
         let mut budgets: Vec<(&BudgetInfo, i64)> =
             self.0.values().map(|budget| (budget, budget.disruptions_allowed)).collect();

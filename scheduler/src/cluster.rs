@@ -162,7 +162,7 @@ impl Cluster {
     }
 
     /// Returns the pod with this UID, if the pod is bound or assumed.
-    pub fn pod_by_uid(&self, uid: &str) -> Option<&Arc<PodInfo>> {
+    pub(crate) fn pod_by_uid(&self, uid: &str) -> Option<&Arc<PodInfo>> {
         self.pods.get(uid)
     }
 
@@ -195,7 +195,7 @@ impl Cluster {
     }
 
     /// Returns the cached claims, volumes and StorageClasses, so that the caller can update them.
-    pub fn volumes_mut(&mut self) -> &mut Volumes {
+    pub(crate) fn volumes_mut(&mut self) -> &mut Volumes {
         &mut self.volumes
     }
 
@@ -219,12 +219,12 @@ impl Cluster {
     }
 
     /// Returns the cached PodDisruptionBudgets, so that the caller can update them.
-    pub fn budgets_mut(&mut self) -> &mut Budgets {
+    pub(crate) fn budgets_mut(&mut self) -> &mut Budgets {
         &mut self.budgets
     }
 
     /// Returns the labels of the named namespace, or `None` if the namespace is not in the cache.
-    pub fn namespace_labels(&self, name: &str) -> Option<&Labels> {
+    pub(crate) fn namespace_labels(&self, name: &str) -> Option<&Labels> {
         self.namespaces.get(name)
     }
 
@@ -312,7 +312,7 @@ impl Cluster {
     }
 
     /// Removes a node. The node's pods remain in the cache until they are deleted.
-    pub fn remove_node(&mut self, name: &str) {
+    pub(crate) fn remove_node(&mut self, name: &str) {
         let Ok(index) = self.node_index(name) else { return };
         let node = self.nodes.remove(index);
         self.versions.by_node.remove(index);
@@ -396,7 +396,7 @@ impl Cluster {
 
     /// Nominates `pod` for `node`. This reserves room for the pod on the node, until
     /// [`Self::withdraw`] is called.
-    pub fn nominate(&mut self, pod: Arc<PodInfo>, node: &str) {
+    pub(crate) fn nominate(&mut self, pod: Arc<PodInfo>, node: &str) {
         // A pod can be nominated for only one node at a time.
         self.withdraw(&pod.uid);
         self.add_topology_keys(&pod);
@@ -411,7 +411,7 @@ impl Cluster {
 
     /// Withdraws the nomination of the pod with this UID, and so frees the room that was reserved
     /// for the pod. Returns the name of the nominated node, or `None` if the pod was not nominated.
-    pub fn withdraw(&mut self, uid: &str) -> Option<String> {
+    pub(crate) fn withdraw(&mut self, uid: &str) -> Option<String> {
         let nominee = self.nominees.remove(uid)?;
         if let Ok(index) = self.node_index(&nominee.node) {
             self.nodes[index].nominees.retain(|pod| pod.uid != uid);
@@ -429,13 +429,13 @@ impl Cluster {
     }
 
     /// Returns the name of the node on which room is reserved for the pod with this UID.
-    pub fn nominated_node(&self, uid: &str) -> Option<&str> {
+    pub(crate) fn nominated_node(&self, uid: &str) -> Option<&str> {
         self.nominees.get(uid).map(|nominee| nominee.node.as_str())
     }
 
     /// Adds or replaces a namespace. Returns `true` if the namespace is new, or if its labels have
     /// changed.
-    pub fn upsert_namespace(&mut self, namespace: &Namespace) -> bool {
+    pub(crate) fn upsert_namespace(&mut self, namespace: &Namespace) -> bool {
         let Some(name) = &namespace.metadata.name else { return false };
         let labels = namespace.metadata.labels.clone().unwrap_or_default();
         let labels_changed = self.namespaces.get(name) != Some(&labels);
@@ -472,7 +472,7 @@ impl Cluster {
     }
 
     /// Removes a namespace from the cache.
-    pub fn remove_namespace(&mut self, name: &str) {
+    pub(crate) fn remove_namespace(&mut self, name: &str) {
         self.namespaces.remove(name);
     }
 }

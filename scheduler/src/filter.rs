@@ -160,7 +160,7 @@ impl Refusal {
 
     /// Returns `true` if removing other pods from the node may resolve this refusal. Only then can
     /// preemption help.
-    pub fn yields_to_preemption(&self) -> bool {
+    pub(crate) fn yields_to_preemption(&self) -> bool {
         match self {
             Self::HostPort
             | Self::TooManyPods
@@ -213,7 +213,7 @@ impl Refusal {
 ///
 /// As in Kubernetes, the list contains either the first rule that fails, or every insufficient
 /// resource.
-pub fn filter(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
+pub(crate) fn filter(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     for rule in RULES {
         if let Some(refusal) = rule(pod, node) {
             return vec![refusal];
@@ -251,7 +251,7 @@ pub(crate) fn lacks_room_after_removing_pod(
 
 /// Returns all node-local reasons why `pod` cannot run on `node`. Unlike [`filter`], this function
 /// does not stop at the first failed rule. The user then learns everything that must change.
-pub fn every_refusal(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
+pub(crate) fn every_refusal(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     let mut refusals = Vec::new();
     for rule in RULES {
         if let Some(refusal) = rule(pod, node) {

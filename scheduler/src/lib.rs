@@ -35,26 +35,26 @@ mod run;
 pub mod cluster;
 mod node_info;
 mod pod_info;
-pub mod resources;
+mod resources;
 
 pub mod place;
 
-pub mod filter;
-pub mod score;
+mod filter;
+mod score;
 
 mod assessment;
 mod sampling;
 mod topology;
 
-pub mod affinity;
+mod affinity;
 mod images;
 mod network_policies;
 mod resource_claims;
 mod services;
-pub mod spread;
-pub mod volumes;
+mod spread;
+mod volumes;
 
-pub mod budgets;
+mod budgets;
 pub mod preempt;
 
 mod bind;
@@ -71,4 +71,4 @@ pub use explain::explain_absence;
 pub use run::{Explainer, Questions, run};
 
 /// The name by which a pod selects this scheduler in `spec.schedulerName`.
-pub const SCHEDULER_NAME: &str = "default-scheduler";
+pub(crate) const SCHEDULER_NAME: &str = "default-scheduler";

@@ -195,7 +195,7 @@ impl NodeInfo {
     /// priority must not take that room.
     ///
     /// Returns `None` if the node has no such pod, so that the caller can use the node itself.
-    pub fn with_nominees(&self, priority: i32) -> Option<Self> {
+    pub(crate) fn with_nominees(&self, priority: i32) -> Option<Self> {
         let mut simulated_node: Option<Self> = None;
         for nominee in &self.nominees {
             if nominee.priority >= priority {

@@ -20,10 +20,10 @@ use skiff_api::quantity;
 
 /// The CPU that scoring assumes for a container without a CPU request. Otherwise, a node with many
 /// such containers would look empty. Kubernetes calls this value `DefaultMilliCPURequest`.
-pub const UNREQUESTED_CPU_MILLI: i64 = 100;
+pub(crate) const UNREQUESTED_CPU_MILLI: i64 = 100;
 /// The memory that scoring assumes for a container without a memory request. Kubernetes calls this
 /// value `DefaultMemoryRequest`.
-pub const UNREQUESTED_MEMORY_BYTES: i64 = 200 * 1024 * 1024;
+pub(crate) const UNREQUESTED_MEMORY_BYTES: i64 = 200 * 1024 * 1024;
 
 /// An amount of each resource, such as the requests of a pod or the allocatable resources of a
 /// node.
@@ -43,7 +43,7 @@ pub struct Resources {
 impl Resources {
     /// Converts a Kubernetes resource list, such as a container's `requests`. An invalid amount
     /// counts as zero. Such amounts are not expected, because the API server rejects them.
-    pub fn from_list(list: &BTreeMap<String, Quantity>) -> Self {
+    pub(crate) fn from_list(list: &BTreeMap<String, Quantity>) -> Self {
         let mut resources = Self::default();
         for (name, amount) in list {
             match name.as_str() {
@@ -61,7 +61,7 @@ impl Resources {
 
     /// Returns the total requests of a pod with this `spec` and `status`. The status matters while
     /// the pod is being resized.
-    pub fn requested_by(spec: &PodSpec, status: Option<&PodStatus>) -> Self {
+    pub(crate) fn requested_by(spec: &PodSpec, status: Option<&PodStatus>) -> Self {
         let allocated = AllocatedResources::from_pod_status(status);
         Self::total_for_pod(spec, |container| allocated.effective_requests(container))
     }
@@ -145,7 +145,7 @@ impl Resources {
     }
 
     /// Subtracts each amount in `other` from the amount of the same resource in `self`.
-    pub fn subtract(&mut self, other: &Self) {
+    pub(crate) fn subtract(&mut self, other: &Self) {
         self.cpu_milli -= other.cpu_milli;
         self.memory_bytes -= other.memory_bytes;
         self.storage_bytes -= other.storage_bytes;

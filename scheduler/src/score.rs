@@ -19,14 +19,14 @@ use crate::cluster::{NodeInfo, PodInfo};
 use crate::images::ImageShares;
 
 /// The maximum number of points that one scoring rule gives to a node.
-pub const MAX: i64 = 100;
+pub(crate) const MAX: i64 = 100;
 
 /// The scoring rules, each with the name of the corresponding plug-in in Kubernetes, and with its
 /// weight.
 ///
 /// The first three rules compute a node's points from that node alone. The other rules compare the
 /// node with the other nodes on which the pod fits.
-pub const RULES: [(&str, i64); 7] = [
+pub(crate) const RULES: [(&str, i64); 7] = [
     ("NodeResourcesFit", 1),
     ("NodeResourcesBalancedAllocation", 1),
     ("ImageLocality", 1),

@@ -13,9 +13,9 @@ use super::controllers::Controller;
 use crate::runtime::Limits;
 
 /// Parent cgroup of containers with Docker's `cgroupfs` driver.
-pub const DOCKER: &str = "docker";
+pub(crate) const DOCKER: &str = "docker";
 /// Parent cgroup of containers with Docker's `systemd` driver.
-pub const SYSTEM_SLICE: &str = "system.slice";
+pub(crate) const SYSTEM_SLICE: &str = "system.slice";
 
 /// The names of the kernel's cgroup controllers that enforce the resource limits of pods.
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
@@ -26,7 +26,7 @@ const CPU_PERIOD_US: i64 = 100_000;
 
 /// Mount points of cgroup hierarchies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Hierarchies {
+pub(crate) struct Hierarchies {
     /// The mount points of the v1 hierarchies, by controller name. A hierarchy without a controller
     /// has the key `name=…`.
     v1: BTreeMap<String, PathBuf>,
@@ -39,7 +39,7 @@ type CgroupSetting = (&'static str, &'static str, String);
 impl Hierarchies {
     /// Reads the cgroup hierarchies that are mounted for the process `pid`, or for this process if
     /// `pid` is `None`.
-    pub fn of_process(pid: Option<i32>) -> io::Result<Self> {
+    pub(crate) fn of_process(pid: Option<i32>) -> io::Result<Self> {
         let process = pid.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
         let mounts = std::fs::read(format!("/proc/{process}/mountinfo"))?;
         let mounts = String::from_utf8_lossy(&mounts);
@@ -69,7 +69,7 @@ impl Hierarchies {
     }
 
     /// Returns whether the machine uses cgroup v2 (the unified hierarchy) for limits.
-    pub fn is_unified(&self) -> bool {
+    pub(crate) fn is_unified(&self) -> bool {
         CONTROLLERS.iter().all(|controller| !self.v1.contains_key(*controller))
     }
 
@@ -102,7 +102,12 @@ impl Hierarchies {
     }
 
     /// Creates `cgroup` and sets its limits.
-    pub fn make(&self, cgroup: &str, limits: &Limits, conversion: Conversion) -> io::Result<()> {
+    pub(crate) fn make(
+        &self,
+        cgroup: &str,
+        limits: &Limits,
+        conversion: Conversion,
+    ) -> io::Result<()> {
         if self.is_unified() {
             self.enable_controllers_in_parents(cgroup, &CONTROLLERS)?;
         }
@@ -128,7 +133,7 @@ impl Hierarchies {
 
     /// Limits the huge pages of `cgroup`. If the kernel does not count huge pages, the limit is
     /// skipped, as in the kubelet.
-    pub fn limit_huge_pages(&self, cgroup: &str, limits: &Limits) -> io::Result<()> {
+    pub(crate) fn limit_huge_pages(&self, cgroup: &str, limits: &Limits) -> io::Result<()> {
         if limits.huge_pages.is_empty() {
             return Ok(());
         }
@@ -154,7 +159,7 @@ impl Hierarchies {
     }
 
     /// Returns whether huge pages have their own v1 hierarchy, which systemd does not manage.
-    pub fn counts_huge_pages_apart(&self) -> bool {
+    pub(crate) fn counts_huge_pages_apart(&self) -> bool {
         self.v1.contains_key(HUGE_PAGES)
     }
 
@@ -175,13 +180,13 @@ impl Hierarchies {
     }
 
     /// Returns whether `cgroup` exists in at least one hierarchy.
-    pub fn has(&self, cgroup: &str) -> bool {
+    pub(crate) fn has(&self, cgroup: &str) -> bool {
         self.mount_points().iter().any(|tree| tree.join(cgroup).exists())
     }
 
     /// Removes `cgroup` from all hierarchies, because Docker creates a container's parent cgroup in
     /// every hierarchy.
-    pub fn remove(&self, cgroup: &str) -> io::Result<()> {
+    pub(crate) fn remove(&self, cgroup: &str) -> io::Result<()> {
         for tree in self.mount_points() {
             let path = tree.join(cgroup);
             remove_tree(&path).map_err(|error| prefix_error(error, &path.display().to_string()))?;
@@ -191,7 +196,7 @@ impl Hierarchies {
 
     /// Returns the names of all cgroups directly below `docker` and `system.slice`, which is where
     /// Docker puts the cgroups of containers.
-    pub fn children(&self) -> BTreeSet<String> {
+    pub(crate) fn children(&self) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
         for tree in self.mount_points() {
             for parent in [DOCKER, SYSTEM_SLICE] {
@@ -211,7 +216,7 @@ impl Hierarchies {
 /// to 10,000). The kernel compares a pod's weight with the weights of containers, so the agent must
 /// use the same formula as runc.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Conversion {
+pub(crate) enum Conversion {
     /// Converts CPU shares (cgroup v1) to a CPU weight (cgroup v2) as runc does up to version
     /// 1.3.1. The default of 1,024 shares becomes a weight of 39.
     Linear,
@@ -224,7 +229,7 @@ pub enum Conversion {
 impl Conversion {
     /// Returns the formula that this version of runc uses to convert CPU shares (cgroup v1) to a
     /// CPU weight (cgroup v2).
-    pub fn of_runc(version: &str) -> Self {
+    pub(crate) fn of_runc(version: &str) -> Self {
         let mut numbers = version.split(['.', '-', '+']).map(|part| part.parse().unwrap_or(0));
         let mut next = || numbers.next().unwrap_or(0);
         let version: (u32, u32, u32) = (next(), next(), next());
@@ -232,7 +237,7 @@ impl Conversion {
     }
 
     /// Converts cgroup v1 CPU shares to a cgroup v2 CPU weight.
-    pub fn weight(self, cpu_shares: i64) -> i64 {
+    pub(crate) fn weight(self, cpu_shares: i64) -> i64 {
         let shares = cpu_shares.clamp(2, 262_144);
         match self {
             Self::Linear => 1 + (shares - 2) * 9_999 / 262_142,

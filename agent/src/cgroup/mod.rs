@@ -25,10 +25,10 @@ pub mod controllers;
 pub(crate) mod fake;
 #[cfg(test)]
 mod fake_systemd;
-pub mod files;
+pub(crate) mod files;
 mod oom_group;
 mod oom_log;
-pub mod slices;
+pub(crate) mod slices;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -79,7 +79,7 @@ pub trait PodCgroups: Send + Sync {
 }
 
 /// Manages pod cgroups in the kernel of this machine.
-pub struct HostCgroups {
+pub(crate) struct HostCgroups {
     runtime: Arc<dyn Runtime>,
     docker_socket: PathBuf,
     names: CgroupNames,
@@ -92,7 +92,7 @@ pub struct HostCgroups {
 
 impl HostCgroups {
     /// Creates the cgroup manager for the pods of the installation `instance`.
-    pub fn new(runtime: Arc<dyn Runtime>, docker_socket: &Path, instance: &str) -> Self {
+    pub(crate) fn new(runtime: Arc<dyn Runtime>, docker_socket: &Path, instance: &str) -> Self {
         Self {
             runtime,
             docker_socket: docker_socket.to_owned(),

@@ -13,7 +13,7 @@ use crate::runtime::Limits;
 const INFINITY: u64 = u64::MAX;
 
 /// Client of systemd's D-Bus API.
-pub struct Systemd {
+pub(crate) struct Systemd {
     manager: Proxy<'static>,
 }
 
@@ -22,7 +22,7 @@ type Property = (&'static str, Variant<'static>);
 
 impl Systemd {
     /// Connects to the bus at `address`, or to the system bus if `address` is `None`.
-    pub async fn connect(address: Option<&str>) -> anyhow::Result<Self> {
+    pub(crate) async fn connect(address: Option<&str>) -> anyhow::Result<Self> {
         let bus: Connection = dbus::connect(address).await?;
         let manager = Proxy::new(
             &bus,
@@ -36,7 +36,7 @@ impl Systemd {
 
     /// Starts a slice with these limits, or updates the limits if the slice is already active. The
     /// slice does not survive a reboot.
-    pub async fn ensure(
+    pub(crate) async fn ensure(
         &self,
         slice: &str,
         uid: &str,
@@ -62,7 +62,7 @@ impl Systemd {
 
     /// Stops the systemd slice (the unit that manages a pod's cgroup) named `slice`, which also
     /// removes it. It is not an error if the slice does not exist.
-    pub async fn stop(&self, slice: &str) -> anyhow::Result<()> {
+    pub(crate) async fn stop(&self, slice: &str) -> anyhow::Result<()> {
         self.run_job("StopUnit", slice, &(slice, "replace")).await
     }
 

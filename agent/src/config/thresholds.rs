@@ -10,7 +10,7 @@ use skiff_api::quantity::Quantity;
 
 /// The shortest grace period of an evicted pod, as in the kubelet. A pod that is evicted for a hard
 /// threshold always gets this grace period.
-pub const EVICTION_GRACE: Duration = Duration::from_secs(1);
+pub(crate) const EVICTION_GRACE: Duration = Duration::from_secs(1);
 /// The default eviction threshold for available memory. The kubelet has the same default.
 const MEMORY_LEFT_BYTES: u64 = 100 << 20;
 /// The default eviction threshold for a disk is the smaller of this percentage and
@@ -235,7 +235,7 @@ impl Default for Thresholds {
 impl Thresholds {
     /// Returns the grace period for an evicted pod whose spec has the grace period `requested`.
     /// `is_hard` tells whether a hard threshold caused the eviction.
-    pub fn pod_grace(&self, is_hard: bool, requested: Duration) -> Duration {
+    pub(crate) fn pod_grace(&self, is_hard: bool, requested: Duration) -> Duration {
         if is_hard {
             return EVICTION_GRACE;
         }

@@ -14,17 +14,17 @@ use skiff_api::pod::{is_sidecar, parse_quantity, spec};
 /// device IDs for each resource.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Allocation(BTreeMap<String, BTreeMap<String, Vec<String>>>);
+pub(crate) struct Allocation(BTreeMap<String, BTreeMap<String, Vec<String>>>);
 
 impl Allocation {
     /// Returns true if no container of the pod has a device.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns the IDs of the devices that are assigned to `container`, by resource name. Returns
     /// `None` if the container has no devices.
-    pub fn of(&self, container: &str) -> Option<&BTreeMap<String, Vec<String>>> {
+    pub(crate) fn of(&self, container: &str) -> Option<&BTreeMap<String, Vec<String>>> {
         self.0.get(container)
     }
 
@@ -41,7 +41,7 @@ impl Allocation {
 
     /// Returns the IDs of all of the pod's devices. An ID appears several times if several
     /// containers use the device.
-    pub fn ids(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn ids(&self) -> impl Iterator<Item = &str> {
         self.0.values().flat_map(BTreeMap::values).flatten().map(String::as_str)
     }
 }
@@ -52,7 +52,7 @@ impl Allocation {
     "Allocate failed due to requested number of devices unavailable for {resource}. Requested: \
      {asked}, Available: {free}, which is unexpected"
 )]
-pub struct Short {
+pub(crate) struct Short {
     /// The resource's name.
     pub resource: String,
     /// Number of devices that a container requests.
@@ -63,7 +63,10 @@ pub struct Short {
 
 /// Chooses devices for each container of the pod. `free` lists the IDs of the free devices for each
 /// resource. Requests for resources that are not in `free` are ignored.
-pub fn allocate(pod: &Pod, mut free: BTreeMap<String, Vec<String>>) -> Result<Allocation, Short> {
+pub(crate) fn allocate(
+    pod: &Pod,
+    mut free: BTreeMap<String, Vec<String>>,
+) -> Result<Allocation, Short> {
     let mut allocation = Allocation::default();
     // The devices of init containers, which later containers can reuse.
     let mut reusable: BTreeMap<String, Vec<String>> = BTreeMap::new();

@@ -19,7 +19,7 @@ const UUID_PLACEHOLDER: char = '?';
 
 /// The GPUs of one machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Facts {
+pub(crate) struct Facts {
     /// NVIDIA GPUs, ordered by PCI address.
     pub nvidia: Vec<Gpu>,
     /// Version of the NVIDIA driver.
@@ -30,7 +30,7 @@ pub struct Facts {
 
 /// The facts that the driver reports about one GPU.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Gpu {
+pub(crate) struct Gpu {
     /// The model's name.
     pub model: Option<String>,
     /// A unique ID that remains the same if the GPU moves to another PCI slot.
@@ -41,7 +41,7 @@ pub struct Gpu {
 
 impl Facts {
     /// Detects the GPUs from the directories `proc` and `sys` below `root`.
-    pub fn read(root: &Path) -> Self {
+    pub(crate) fn read(root: &Path) -> Self {
         let version = fs::read_to_string(root.join("proc/driver/nvidia/version"));
         Self {
             nvidia: subdirectories(&root.join("proc/driver/nvidia/gpus"))
@@ -57,7 +57,7 @@ impl Facts {
     }
 
     /// Returns the node labels that describe the GPUs.
-    pub fn labels(&self) -> BTreeMap<String, String> {
+    pub(crate) fn labels(&self) -> BTreeMap<String, String> {
         let mut labels = BTreeMap::new();
         let mut put = |name: &str, value: Option<String>| {
             labels.extend(value.map(|value| (name.to_owned(), value)));

@@ -14,9 +14,9 @@
 //! Sharing a GPU, device health and other hardware need a device plug-in; see `plugin`. If a
 //! plug-in registers for the resource of the built-in GPUs, the plug-in takes over that resource.
 
-pub mod allocate;
-pub mod facts;
-pub mod offer;
+pub(crate) mod allocate;
+pub(crate) mod facts;
+pub(crate) mod offer;
 pub(crate) mod plugin;
 
 #[cfg(test)]
@@ -33,14 +33,15 @@ use skiff_api::pod::uid;
 use tokio::sync::Notify;
 use tracing::warn;
 
-pub use allocate::{Allocation, Short};
-pub use offer::{Offers, Pool};
+pub(crate) use allocate::Allocation;
+pub(crate) use allocate::Short;
+pub(crate) use offer::{Offers, Pool};
 
 use crate::config::Config;
 use crate::runtime::{Container, DeviceRequest, labels};
 
 /// Environment variable that tells NVIDIA's tools which GPUs a container sees.
-pub const VISIBLE: &str = "NVIDIA_VISIBLE_DEVICES";
+pub(crate) const VISIBLE: &str = "NVIDIA_VISIBLE_DEVICES";
 /// The value of [`VISIBLE`] that gives a container no GPU and no driver. An image may set the
 /// variable to `all`. Without this value, its container would see every GPU if NVIDIA's runtime is
 /// Docker's default.
@@ -48,7 +49,7 @@ const NO_VISIBLE_GPUS: &str = "void";
 
 /// Tracks a node's devices, and which pods have them.
 #[derive(Debug, Default)]
-pub struct Devices {
+pub(crate) struct Devices {
     offers: Offers,
     assignments: Mutex<BTreeMap<String, AssignedDevices>>,
     /// Notified when devices are released.
@@ -66,7 +67,7 @@ struct AssignedDevices {
 
 /// The reasons why a pod cannot get the devices that it requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refused {
+pub(crate) enum Refused {
     /// The node has too few devices, even after the terminating pods release theirs.
     Short(Short),
     /// There will be enough devices when the terminating pods have released theirs.
@@ -75,7 +76,7 @@ pub enum Refused {
 
 /// The runtime settings that give one container access to its devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Granted {
+pub(crate) struct Granted {
     /// The device requests to pass to the container runtime.
     pub requests: Vec<DeviceRequest>,
     /// The value for the environment variable [`VISIBLE`]. It is `None` on a node without NVIDIA
@@ -84,7 +85,7 @@ pub struct Granted {
 }
 
 /// Returns whether `resource` is the name of a GPU resource, such as `nvidia.com/gpu`.
-pub fn is_gpu(resource: &str) -> bool {
+pub(crate) fn is_gpu(resource: &str) -> bool {
     resource.split_once('/').is_some_and(|(_, class)| class == offer::GPU_CLASS)
 }
 
@@ -98,7 +99,7 @@ impl Devices {
 
     /// Returns the number of built-in devices for each resource. Built-in devices are the GPUs that
     /// need no plug-in.
-    pub fn capacity(&self) -> BTreeMap<String, Quantity> {
+    pub(crate) fn capacity(&self) -> BTreeMap<String, Quantity> {
         let count = |pool: &Pool| Quantity(pool.ids.len().to_string());
         self.offers.pools.iter().map(|(name, pool)| (name.clone(), count(pool))).collect()
     }
@@ -107,7 +108,7 @@ impl Devices {
     ///
     /// A pod without a sandbox has finished, and keeps no devices. The labels of other containers
     /// are not trusted, because a container inherits arbitrary labels from its image.
-    pub fn adopt(&self, uid: &str, containers: &[Container]) {
+    pub(crate) fn adopt(&self, uid: &str, containers: &[Container]) {
         let sandboxes = containers
             .iter()
             .filter(|container| container.label(labels::CONTAINER) == labels::SANDBOX);
@@ -130,7 +131,7 @@ impl Devices {
     }
 
     /// Reserves the devices that the pod requests. If the pod already has devices, it keeps them.
-    pub fn allocate(&self, pod: &Pod) -> Result<(), Refused> {
+    pub(crate) fn allocate(&self, pod: &Pod) -> Result<(), Refused> {
         let mut assignments = self.assignments.lock();
         if assignments.contains_key(uid(pod)) {
             return Ok(());
@@ -164,14 +165,14 @@ impl Devices {
     }
 
     /// Records that the pod is terminating, so that new pods can wait for its devices.
-    pub fn ends(&self, uid: &str) {
+    pub(crate) fn ends(&self, uid: &str) {
         if let Some(assigned) = self.assignments.lock().get_mut(uid) {
             assigned.is_terminating = true;
         }
     }
 
     /// Releases the devices of a pod whose containers have stopped.
-    pub fn release(&self, uid: &str) {
+    pub(crate) fn release(&self, uid: &str) {
         self.plugins.release_pod_devices(uid);
         if self.assignments.lock().remove(uid).is_some() {
             self.released.notify_waiters();
@@ -180,7 +181,7 @@ impl Devices {
 
     /// Returns the devices of the pod's containers as JSON, for a label of the pod's sandbox.
     /// Returns `None` if the pod has no devices.
-    pub fn label(&self, pod: &Pod) -> Option<String> {
+    pub(crate) fn label(&self, pod: &Pod) -> Option<String> {
         let assignments = self.assignments.lock();
         assignments
             .get(uid(pod))
@@ -189,7 +190,7 @@ impl Devices {
 
     /// Returns the settings that give `container` its devices. If terminating pods still use the
     /// devices, waits until they are released.
-    pub async fn grant(&self, pod: &Pod, container: &Spec) -> anyhow::Result<Granted> {
+    pub(crate) async fn grant(&self, pod: &Pod, container: &Spec) -> anyhow::Result<Granted> {
         loop {
             let mut released = std::pin::pin!(self.released.notified());
             // Other pods may release devices. Start to listen for releases before trying to

@@ -18,7 +18,7 @@ use crate::runtime::{ContainerSpec, DeviceRequest, Runtime, RuntimeError, labels
 
 /// The name of Docker's device driver for NVIDIA GPUs. The driver needs the program
 /// `nvidia-container-runtime-hook` from NVIDIA's container toolkit.
-pub const NVIDIA: &str = "nvidia";
+pub(crate) const NVIDIA: &str = "nvidia";
 /// The name of Docker's device driver for the Container Device Interface (CDI). It handles devices
 /// that are requested by their CDI name.
 pub(super) const CDI: &str = "cdi";
@@ -31,7 +31,7 @@ const NO_DRIVER: &str = "could not select device driver";
 
 /// The devices that a node offers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Offers {
+pub(crate) struct Offers {
     /// The offered devices, by resource name.
     pub pools: BTreeMap<String, Pool>,
     /// Whether the machine has NVIDIA GPUs. If so, every container must be told which GPUs it may
@@ -42,7 +42,7 @@ pub struct Offers {
 
 /// The devices that a node offers under one resource name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pool {
+pub(crate) struct Pool {
     /// The name of Docker's device driver through which containers request these devices.
     pub driver: &'static str,
     /// The IDs of the devices, in the form that `driver` expects.
@@ -51,7 +51,7 @@ pub struct Pool {
 
 /// Detects the devices that the runtime can give to containers. A resource is skipped if `config`
 /// lists it as an extended resource, because the user then specifies its quantity.
-pub async fn find(facts: &Facts, runtime: &dyn Runtime, config: &Config) -> Offers {
+pub(crate) async fn find(facts: &Facts, runtime: &dyn Runtime, config: &Config) -> Offers {
     let known = match runtime.version().await {
         Ok(version) => version.devices,
         Err(error) => {

@@ -22,7 +22,7 @@ use skiff_api::quantity::Quantity as Amount;
 /// The sources of a container's environment variables, such as ConfigMaps, Secrets and IP
 /// addresses. In the maps, `None` means that the object does not exist in the API.
 #[derive(Debug, Clone, Default)]
-pub struct Sources {
+pub(crate) struct Sources {
     /// The ConfigMaps that the container refers to, by name.
     pub config_maps: BTreeMap<String, Option<Arc<ConfigMap>>>,
     /// The Secrets that the container refers to, by name.
@@ -43,13 +43,13 @@ pub struct Sources {
 }
 
 /// Identifies a file in a volume by the volume's name and the file's path within the volume.
-pub type FileKey = (String, String);
+pub(crate) type FileKey = (String, String);
 /// The text of an environment file, or the reason why the file cannot be read.
-pub type EnvFile = Result<String, EnvFileError>;
+pub(crate) type EnvFile = Result<String, EnvFileError>;
 
 /// The reason why an environment file cannot be read.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum EnvFileError {
+pub(crate) enum EnvFileError {
     /// The pod has no volume with this name.
     #[error(
         "the pod has no prepared volume named {0:?}; check the volumeName in the variable's \
@@ -64,11 +64,11 @@ pub enum EnvFileError {
 /// The error for a variable whose source cannot be resolved. The message is shown to users.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct EnvError(pub String);
+pub(crate) struct EnvError(pub String);
 
 /// Returns the names and values of all environment variables of `container`, in the order in which
 /// they are defined.
-pub fn resolve(
+pub(crate) fn resolve(
     pod: &Pod,
     container: &Container,
     sources: &Sources,
@@ -252,7 +252,7 @@ fn value_from_env_file(
 }
 
 /// Returns the value of the pod field that a `fieldRef` selects.
-pub fn field_value(
+pub(crate) fn field_value(
     pod: &Pod,
     field: &ObjectFieldSelector,
     sources: &Sources,
@@ -311,7 +311,7 @@ fn split_subscript(path: &str) -> Option<(&str, &str)> {
 
 /// Returns the container's request or limit that a `resourceFieldRef` selects. If a limit is not
 /// set, the amount from `allocatable` is used.
-pub fn resource_value(
+pub(crate) fn resource_value(
     pod: &Pod,
     container: &Container,
     field: &ResourceFieldSelector,
@@ -407,7 +407,7 @@ pub(crate) fn variable_value(env: &[(String, String)], name: &str) -> Option<Str
 
 /// Replaces each `$(NAME)` in `text` with the value that `get` returns. A reference to an unknown
 /// name is left unchanged, and `$$` becomes `$`.
-pub fn expand(text: &str, get: impl Fn(&str) -> Option<String>) -> String {
+pub(crate) fn expand(text: &str, get: impl Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(dollar_index) = rest.find('$') {

@@ -14,7 +14,7 @@ use crate::pod::disk_limits::{container_limit, limit_bytes, limited_volumes, pod
 
 /// Returns the kubelet's eviction message for the first disk limit that the pod exceeds. Returns
 /// `None` if the pod is within all limits.
-pub fn exceeded(pod: &Pod, used: &PodUse) -> Option<String> {
+pub(crate) fn exceeded(pod: &Pod, used: &PodUse) -> Option<String> {
     for (volume, limit) in limited_volumes(pod) {
         if exceeds_limit(used.volumes.get(&volume.name).copied(), limit) {
             let name = &volume.name;

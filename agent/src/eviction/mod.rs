@@ -16,10 +16,10 @@
 mod claim_monitor;
 mod dead_containers;
 mod limit_monitor;
-pub mod limits;
+pub(crate) mod limits;
 mod loaded_images;
 mod measure;
-pub mod rank;
+pub(crate) mod rank;
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -61,7 +61,7 @@ const DISK_LIMIT_SIGNAL: &str = "ephemeralpodfs.limit";
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Evicts pods of one node.
-pub struct Evictor {
+pub(crate) struct Evictor {
     config: Config,
     runtime: Arc<dyn Runtime>,
     meter: Meter,
@@ -90,7 +90,7 @@ struct Victim {
 
 impl Evictor {
     /// Creates an evictor for the pods that `workers` run.
-    pub fn new(
+    pub(crate) fn new(
         config: Config,
         runtime: Arc<dyn Runtime>,
         images: Images,
@@ -118,7 +118,7 @@ impl Evictor {
 
     /// Evicts pods as needed, until `cancel` fires. While a resource is short, `pressures` receives
     /// a new value after every measurement.
-    pub async fn run(
+    pub(crate) async fn run(
         mut self,
         client: kube::Client,
         mut pressures: watch::Receiver<Pressures>,

@@ -21,7 +21,7 @@ use crate::node::{Kind, Shortage};
 
 /// A pod's use of one resource.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct PodUse {
+pub(crate) struct PodUse {
     /// The amount of the measured resource, such as memory or disk space, that each container uses.
     /// The key is the container's name.
     pub containers: BTreeMap<String, u64>,
@@ -33,14 +33,14 @@ pub struct PodUse {
 
 impl PodUse {
     /// Returns the pod's total usage, over all containers, volumes and files.
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.containers.values().chain(self.volumes.values()).chain([&self.files]).sum()
     }
 }
 
 /// Selects the pod to evict when the resource `kind` is short. `uses` contains each pod's usage by
 /// UID, and a pod without an entry counts as using nothing.
-pub fn victim<'a, P: AsRef<Pod>>(
+pub(crate) fn victim<'a, P: AsRef<Pod>>(
     kind: Kind,
     pods: &'a [P],
     uses: &BTreeMap<String, PodUse>,
@@ -80,7 +80,7 @@ fn requested_amount(kind: Kind, pod: &Pod) -> Option<i64> {
 }
 
 /// Returns the eviction message for the pod's status and Event, in the kubelet's wording.
-pub fn message(shortage: &Shortage, pod: &Pod, used: &PodUse) -> String {
+pub(crate) fn message(shortage: &Shortage, pod: &Pod, used: &PodUse) -> String {
     let Shortage { signal, least, left, .. } = *shortage;
     let kind = Kind::of(signal);
     let resource = kind.resource();

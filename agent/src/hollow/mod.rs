@@ -33,7 +33,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-pub use self::node::{MAX_NODES, name};
+pub(crate) use self::node::MAX_NODES;
+pub use self::node::name;
 use self::node::{new_node, ready_node_status};
 use self::pod::{PodAddressAllocator, PodReport, plan_pod_status_report};
 use crate::error::describe;

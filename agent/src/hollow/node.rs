@@ -15,7 +15,7 @@ use crate::runtime::sandbox_image::architecture;
 
 /// Maximum number of hollow nodes. Each node needs a /24 of pod addresses, and the address range
 /// has room for this many.
-pub const MAX_NODES: u32 = 1 << 14;
+pub(crate) const MAX_NODES: u32 = 1 << 14;
 
 const PREFIX: &str = "hollow-";
 /// The number of zones over which the hollow nodes are spread.

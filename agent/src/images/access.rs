@@ -22,7 +22,7 @@ use crate::runtime::Credentials;
 
 /// A Secret's credentials for the registry of an image.
 #[derive(Clone, PartialEq, Eq)]
-pub struct PullSecret {
+pub(crate) struct PullSecret {
     /// The `metadata.uid` of the Secret that contains these registry credentials.
     pub uid: String,
     /// The user name and password for the registry.
@@ -48,7 +48,7 @@ impl PullSecret {
 /// image pull secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Access {
+pub(crate) enum Access {
     /// Every pod.
     #[default]
     Everybody,
@@ -60,13 +60,13 @@ pub enum Access {
 impl Access {
     /// Creates a rule for an image. The rule allows only pods with at least one of these image pull
     /// secrets.
-    pub fn of<'a>(secrets: impl IntoIterator<Item = &'a PullSecret>) -> Self {
+    pub(crate) fn of<'a>(secrets: impl IntoIterator<Item = &'a PullSecret>) -> Self {
         Self::Bearers(secrets.into_iter().flat_map(PullSecret::fingerprints).collect())
     }
 
     /// Returns whether this rule lets a pod use the image. `pod` is the set of the pod's image pull
     /// secrets. [`Self::of`] builds that set as a value of this same type.
-    pub fn permits(&self, pod: &Self) -> bool {
+    pub(crate) fn permits(&self, pod: &Self) -> bool {
         match (self, pod) {
             (Self::Everybody, _) => true,
             (Self::Bearers(_), Self::Everybody) => false,
@@ -76,7 +76,7 @@ impl Access {
 
     /// Extends this rule to also allow the pods that `other` allows. Returns `true` if the rule has
     /// changed.
-    pub fn extend(&mut self, other: Self) -> bool {
+    pub(crate) fn extend(&mut self, other: Self) -> bool {
         match (&mut *self, other) {
             (Self::Everybody, _) => false,
             (Self::Bearers(_), Self::Everybody) => {

@@ -21,7 +21,7 @@ use crate::runtime::image_name::{DOCKER_HUB, canonical};
 
 /// Returns the credentials in `secrets` that apply to `image`. The entry with the longest registry
 /// path comes first.
-pub fn pull_secrets(image: &str, secrets: &[Arc<Secret>]) -> Vec<PullSecret> {
+pub(crate) fn pull_secrets(image: &str, secrets: &[Arc<Secret>]) -> Vec<PullSecret> {
     let mut matches = Vec::new();
     for secret in secrets {
         let uid = secret.metadata.uid.clone().unwrap_or_default();

@@ -23,7 +23,7 @@ const DISK_CHECK_PERIOD: Duration = Duration::from_secs(300);
 
 /// Size and free space of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Disk {
+pub(crate) struct Disk {
     /// The total size of the disk in bytes.
     pub capacity: u64,
     /// The free space on the disk in bytes.
@@ -32,7 +32,7 @@ pub struct Disk {
 
 impl Disk {
     /// Measures the file system that contains `path`. Returns `None` if that fails.
-    pub fn of(path: &Path) -> Option<Self> {
+    pub(crate) fn of(path: &Path) -> Option<Self> {
         let file_system = nix::sys::statvfs::statvfs(path).ok()?;
         let block_size = file_system.fragment_size();
         Some(Self {
@@ -107,7 +107,7 @@ fn image_has_recorded_name(name: &str, image: &Image) -> bool {
 impl Images {
     /// Runs image garbage collection until it is cancelled. Checks the free disk space at the
     /// start, after each pull, and at regular intervals.
-    pub async fn keep_room(self, cancel: CancellationToken) {
+    pub(crate) async fn keep_room(self, cancel: CancellationToken) {
         loop {
             if let Err(error) = self.make_room().await {
                 warn!(%error, "image garbage collection failed");
@@ -149,7 +149,7 @@ impl Images {
 
     /// Frees space if the runtime's disk is nearly full. Returns the number of removed
     /// images.
-    pub async fn make_room(&self) -> Result<usize, RuntimeError> {
+    pub(crate) async fn make_room(&self) -> Result<usize, RuntimeError> {
         let dir = self.runtime.version().await?.root_dir;
         match Disk::of(Path::new(&dir)) {
             Some(disk) => self.collect(disk, Timestamp::now()).await,
@@ -159,7 +159,7 @@ impl Images {
 
     /// Removes unused images if the usage of `disk` has reached the high threshold. Stops when the
     /// usage is down to the low threshold. Returns the number of removed images.
-    pub async fn collect(&self, disk: Disk, now: Timestamp) -> Result<usize, RuntimeError> {
+    pub(crate) async fn collect(&self, disk: Disk, now: Timestamp) -> Result<usize, RuntimeError> {
         let in_use = self.record_images_in_use(now).await?;
         match disk.bytes_to_free(self.gc_thresholds) {
             0 => Ok(0),
@@ -168,7 +168,7 @@ impl Images {
     }
 
     /// Removes all unused images that Skiff pulled. Returns the number of removed images.
-    pub async fn remove_unused(&self, now: Timestamp) -> Result<usize, RuntimeError> {
+    pub(crate) async fn remove_unused(&self, now: Timestamp) -> Result<usize, RuntimeError> {
         let in_use = self.record_images_in_use(now).await?;
         self.remove_images_to_free(u64::MAX, &in_use, now).await
     }

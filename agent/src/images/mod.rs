@@ -11,14 +11,14 @@
 //! - [`access`] lets a pod use a pulled image only if the registry has authorized the pod.
 //! - [`garbage_collection`] removes pulled images when the disk is nearly full.
 
-pub mod access;
+pub(crate) mod access;
 mod credentials;
-pub mod garbage_collection;
+pub(crate) mod garbage_collection;
 mod loaded;
 mod name;
 mod own;
-pub mod peers;
-pub mod pull_records;
+pub(crate) mod peers;
+pub(crate) mod pull_records;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -41,8 +41,8 @@ use access::{Access, PullSecret};
 use peers::{Alone, Offer, Peers};
 use pull_records::{ImageSource, PullRecords};
 
-pub use credentials::pull_secrets;
-pub use name::{normalized, reference};
+pub(crate) use credentials::pull_secrets;
+pub(crate) use name::{normalized, reference};
 
 use crate::config::GcThresholds;
 use crate::runtime::image_name::canonical;
@@ -58,7 +58,7 @@ const PEER_READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The reasons why the agent cannot provide the image for a container.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ImageError {
+pub(crate) enum ImageError {
     /// The image name is not valid.
     #[error(
         "Failed to apply default image tag \"{0}\": couldn't parse image name \"{0}\": invalid \
@@ -85,7 +85,7 @@ pub enum ImageError {
 
 impl ImageError {
     /// Returns the reason to show in the container's status, such as `ErrImagePull`.
-    pub fn reason(&self) -> &'static str {
+    pub(crate) fn reason(&self) -> &'static str {
         match self {
             Self::InvalidName(_) => reasons::INVALID_IMAGE_NAME,
             Self::Never(_) | Self::Withheld(_) => reasons::ERR_IMAGE_NEVER_PULL,
@@ -96,7 +96,7 @@ impl ImageError {
 
 /// The node's image manager, which finds, pulls, loads and removes container images.
 #[derive(Clone)]
-pub struct Images {
+pub(crate) struct Images {
     runtime: Arc<dyn Runtime>,
     cache_slots: Arc<Mutex<HashMap<String, Arc<CacheSlot>>>>,
     running_pulls: Arc<Mutex<HashMap<String, AbortHandle>>>,
@@ -152,7 +152,7 @@ struct FinishedPull {
 
 /// A container's image pull policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Policy {
+pub(crate) enum Policy {
     /// Pulls the image before every start of the container.
     Always,
     /// Pulls the image only if it is not on the node.
@@ -163,14 +163,14 @@ pub enum Policy {
 
 impl Policy {
     /// Returns the image pull policy that applies to `container`.
-    pub fn of(container: &Container) -> Self {
+    pub(crate) fn of(container: &Container) -> Self {
         let image = container.image.as_deref().unwrap_or_default();
         Self::new(container.image_pull_policy.as_deref(), image)
     }
 
     /// Parses `name`, the value of `imagePullPolicy`. If no policy is set, an image with the tag
     /// `latest` or without a tag gets `Always`, and other images get `IfNotPresent`.
-    pub fn new(name: Option<&str>, image: &str) -> Self {
+    pub(crate) fn new(name: Option<&str>, image: &str) -> Self {
         match name {
             Some("Always") => Self::Always,
             Some("Never") => Self::Never,
@@ -186,7 +186,7 @@ impl Policy {
 impl Images {
     /// Creates an image manager for `runtime`. The manager knows no other nodes, and keeps its pull
     /// records only in memory.
-    pub fn new(runtime: Arc<dyn Runtime>) -> Self {
+    pub(crate) fn new(runtime: Arc<dyn Runtime>) -> Self {
         Self {
             runtime,
             cache_slots: Arc::default(),
@@ -200,12 +200,12 @@ impl Images {
     }
 
     /// Sets the disk usage thresholds for image garbage collection.
-    pub fn with_gc_thresholds(self, thresholds: GcThresholds) -> Self {
+    pub(crate) fn with_gc_thresholds(self, thresholds: GcThresholds) -> Self {
         Self { gc_thresholds: thresholds, ..self }
     }
 
     /// Sets the other nodes that can provide images, and the records that store pulls.
-    pub fn with_peers(self, peers: Arc<dyn Peers>, records: PullRecords) -> Self {
+    pub(crate) fn with_peers(self, peers: Arc<dyn Peers>, records: PullRecords) -> Self {
         Self { peers, records: Arc::new(records), ..self }
     }
 
@@ -216,7 +216,7 @@ impl Images {
 
     /// Returns the image `name` if it is on this node. The result may come from a short-lived
     /// cache.
-    pub async fn local(&self, name: &str) -> Result<Option<Image>, RuntimeError> {
+    pub(crate) async fn local(&self, name: &str) -> Result<Option<Image>, RuntimeError> {
         self.records.used(name, Timestamp::now());
         let slot = self.cache_slot(name);
         // Lock this image's entry in the cache of image look-ups. A pull of the image for another
@@ -238,7 +238,7 @@ impl Images {
 
     /// Returns the access rule of an image on this node. The rule allows either all pods, or only
     /// pods with certain image pull secrets.
-    pub fn access(&self, image: &Image) -> Access {
+    pub(crate) fn access(&self, image: &Image) -> Access {
         self.records.access(image)
     }
 
@@ -558,13 +558,13 @@ impl Images {
     }
 
     /// Lists all images on this machine.
-    pub async fn all(&self) -> Result<Vec<Image>, RuntimeError> {
+    pub(crate) async fn all(&self) -> Result<Vec<Image>, RuntimeError> {
         self.runtime.images().await
     }
 
     /// Imports the container images from a tar archive into the container runtime, and returns
     /// their names. The archive must have the format of `docker save`.
-    pub async fn load(&self, tar: Tar) -> Result<Vec<String>, RuntimeError> {
+    pub(crate) async fn load(&self, tar: Tar) -> Result<Vec<String>, RuntimeError> {
         // List the images that exist before the archive is imported. A single damaged image can
         // make the listing fail. Ignore that error, because importing the archive may repair that
         // image.
@@ -590,18 +590,18 @@ impl Images {
 
     /// Returns the image `name` if it is on this node. Always queries the runtime, and never uses
     /// the cache.
-    pub async fn now(&self, name: &str) -> Result<Option<Image>, RuntimeError> {
+    pub(crate) async fn now(&self, name: &str) -> Result<Option<Image>, RuntimeError> {
         self.runtime.image(name).await
     }
 
     /// Exports the image as a tar archive in the format of `docker save`.
-    pub async fn save(&self, name: &str) -> Result<Tar, RuntimeError> {
+    pub(crate) async fn save(&self, name: &str) -> Result<Tar, RuntimeError> {
         self.runtime.save(name).await
     }
 
     /// Removes the image `name`, and aborts any running pull of that name. Fails if a container
     /// uses the image.
-    pub async fn remove(&self, name: &str) -> Result<(), RuntimeError> {
+    pub(crate) async fn remove(&self, name: &str) -> Result<(), RuntimeError> {
         self.runtime.remove_image(name).await?;
         self.abort_pull(name);
         self.records.gone(name);

@@ -8,7 +8,7 @@ use crate::runtime::image_name::{canonical, split_registry, split_tag};
 ///
 /// The reference is the image's registry digest. If the image has several digests, the digest from
 /// the repository of `name` is preferred. If it has no digest, the result is the local image id.
-pub fn reference(name: &str, image: &Image) -> String {
+pub(crate) fn reference(name: &str, image: &Image) -> String {
     let name = canonical(name);
     let wanted_repository = without_tag_and_digest(&name);
     let digests = image.digests.iter().map(|digest| canonical(digest));
@@ -31,7 +31,7 @@ fn without_tag_and_digest(name: &str) -> &str {
 
 /// Validates an image name, and adds the tag `latest` if the name has no tag or digest, as Docker
 /// does. Returns `None` if the name is invalid.
-pub fn normalized(name: &str) -> Option<String> {
+pub(crate) fn normalized(name: &str) -> Option<String> {
     let (rest, digest) = match name.split_once('@') {
         Some((rest, digest)) => (rest, Some(digest)),
         None => (name, None),

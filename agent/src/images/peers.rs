@@ -61,7 +61,7 @@ const DEFAULT_AGENT_PORT: u16 = 10250;
 
 /// The HTTP header that identifies pull secrets. In a request it lists the pod's secrets. In a
 /// response it lists the secrets that give access to the image.
-pub const ACCESS_HEADER: &str = "skiff-image-access";
+pub(crate) const ACCESS_HEADER: &str = "skiff-image-access";
 
 /// The HTTP header with which a node says that its own image is a copy from another node.
 pub(crate) const COPY_HEADER: &str = "skiff-image-copy";
@@ -78,7 +78,7 @@ pub(crate) enum Ownership {
 
 /// Another node's positive response to a request for an image. It contains the image's data as a
 /// stream.
-pub struct Offer {
+pub(crate) struct Offer {
     /// The name of the node that provides the image.
     pub node: String,
     /// The pods that may use the image.
@@ -89,7 +89,7 @@ pub struct Offer {
 
 /// Other nodes that may have an image.
 #[async_trait]
-pub trait Peers: Send + Sync {
+pub(crate) trait Peers: Send + Sync {
     /// Requests the image `name` from other nodes, and yields each node's copy. The next node is
     /// asked only when the caller polls the stream again.
     ///
@@ -107,7 +107,7 @@ pub trait Peers: Send + Sync {
 }
 
 /// A client for the agents on the other nodes of the cluster.
-pub struct ClusterPeers {
+pub(crate) struct ClusterPeers {
     client: kube::Client,
     node: String,
     ca_pem: String,
@@ -118,7 +118,7 @@ pub struct ClusterPeers {
 impl ClusterPeers {
     /// Creates the client for the node called `node`. `ca_pem` is the CA certificate with which the
     /// other nodes are verified.
-    pub fn new(client: kube::Client, node: &str, ca_pem: &str) -> Self {
+    pub(crate) fn new(client: kube::Client, node: &str, ca_pem: &str) -> Self {
         let identity = Mutex::default();
         Self { client, node: node.to_owned(), ca_pem: ca_pem.to_owned(), identity }
     }
@@ -401,7 +401,7 @@ async fn request_image(
 struct ImageAccessDenied(String);
 
 /// The implementation of `Peers` for a cluster without other nodes. It never offers an image.
-pub struct Alone;
+pub(crate) struct Alone;
 
 #[async_trait]
 impl Peers for Alone {

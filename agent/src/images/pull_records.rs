@@ -37,7 +37,7 @@ const PRELOADED_SUFFIX: &str = " (preloaded)";
 /// The record of one image that Skiff pulled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct PullRecord {
+pub(crate) struct PullRecord {
     /// The image's id. It is empty while this image name is being pulled for the first time.
     pub id: String,
     /// The time at which a container last used the image.
@@ -56,7 +56,7 @@ impl PullRecord {
     /// Returns whether this pull record describes `image`. It does if the image IDs are equal. It
     /// also does if the pull is unfinished and may have downloaded `image`. The caller must pass an
     /// image that has the recorded name of the pull.
-    pub fn is(&self, image: &Image) -> bool {
+    pub(crate) fn is(&self, image: &Image) -> bool {
         self.id == image.id || self.pulling.is_some()
     }
 }
@@ -105,7 +105,7 @@ impl Saved {
 
 /// The pull records of this node, indexed by canonical image name.
 #[derive(Debug, Default)]
-pub struct PullRecords {
+pub(crate) struct PullRecords {
     file: Option<PathBuf>,
     images: Mutex<BTreeMap<String, PullRecord>>,
     /// Where each image came from, such as a registry or another node, by image ID. Code that locks
@@ -131,7 +131,7 @@ struct UnreadableRecords {
 impl PullRecords {
     /// Reads the pull records from the data directory. An unreadable file is left unchanged. In
     /// that case, no pod may use a local image until that image is pulled or loaded again.
-    pub fn open(data_dir: &Path) -> Self {
+    pub(crate) fn open(data_dir: &Path) -> Self {
         let file = data_dir.join(RECORDS_FILE);
         let images = match read_pull_records_file(&file) {
             Ok(images) => images,
@@ -225,7 +225,7 @@ impl PullRecords {
     }
 
     /// Records the start of a pull of a private image, which only the pods in `access` may use.
-    pub fn begins(&self, name: &str, access: &Access, now: Timestamp) {
+    pub(crate) fn begins(&self, name: &str, access: &Access, now: Timestamp) {
         if *access == Access::Everybody {
             return;
         }
@@ -272,7 +272,7 @@ impl PullRecords {
     }
 
     /// Records the end of a pull that failed or brought no new image.
-    pub fn failed(&self, name: &str) {
+    pub(crate) fn failed(&self, name: &str) {
         self.edit_and_save(|images| {
             images.remove(&(canonical(name) + PRELOADED_SUFFIX));
             let name = canonical(name);
@@ -287,7 +287,7 @@ impl PullRecords {
 
     /// Records that a pull of `name` has downloaded the image `id`, and which pods may use that
     /// image. If an older image had this name, the older image is listed under its ID from now on.
-    pub fn brought(&self, name: &str, id: &str, access: Access, now: Timestamp) {
+    pub(crate) fn brought(&self, name: &str, id: &str, access: Access, now: Timestamp) {
         self.extend_in_memory_image_access(id, &access);
         self.edit_and_save(|images| {
             let record = PullRecord { id: id.to_owned(), used: now, access, pulling: None };
@@ -302,7 +302,7 @@ impl PullRecords {
     }
 
     /// Lets the pods in `access` use the image `id` too. Skiff pulled this image earlier.
-    pub fn opened(&self, id: &str, access: &Access) {
+    pub(crate) fn opened(&self, id: &str, access: &Access) {
         self.extend_in_memory_image_access(id, access);
         self.edit_and_save(|images| {
             let mut changed = false;
@@ -316,7 +316,7 @@ impl PullRecords {
     /// Returns which pods may use a local image. Only images that Skiff pulled are restricted. So
     /// all pods may use the image if it has a tag that Skiff did not pull. For example, the user
     /// may have added a tag.
-    pub fn access(&self, image: &Image) -> Access {
+    pub(crate) fn access(&self, image: &Image) -> Access {
         if let Some(verified) = self.extend_in_memory_image_access(&image.id, &Access::of([])) {
             return verified;
         }
@@ -393,7 +393,7 @@ impl PullRecords {
     /// Sets the time of the last use of the image `name` to `now`, but only in memory. After a
     /// restart, the time from `images.json` may therefore be too old. That is harmless, because an
     /// image that is in use is never removed.
-    pub fn used(&self, name: &str, now: Timestamp) {
+    pub(crate) fn used(&self, name: &str, now: Timestamp) {
         if let Some(record) = self.images.lock().get_mut(&canonical(name)) {
             record.used = now;
         }
@@ -401,14 +401,14 @@ impl PullRecords {
 
     /// Sets the time of the last use to `now` for the images with these IDs. The change is made
     /// only in memory, and does not cause a write of `images.json`.
-    pub fn in_use(&self, ids: &BTreeSet<String>, now: Timestamp) {
+    pub(crate) fn in_use(&self, ids: &BTreeSet<String>, now: Timestamp) {
         for record in self.images.lock().values_mut().filter(|record| ids.contains(&record.id)) {
             record.used = now;
         }
     }
 
     /// Removes the pull record of the image `name`, after the image was removed.
-    pub fn gone(&self, name: &str) {
+    pub(crate) fn gone(&self, name: &str) {
         self.edit_and_save(|images| {
             images.remove(&(canonical(name) + PRELOADED_SUFFIX));
             images.remove(&canonical(name)).is_some()
@@ -417,7 +417,7 @@ impl PullRecords {
 
     /// Returns the list of images that Skiff has pulled, by image name. The entries that mark the
     /// user's own images during a pull are left out.
-    pub fn all(&self) -> BTreeMap<String, PullRecord> {
+    pub(crate) fn all(&self) -> BTreeMap<String, PullRecord> {
         let mut records = self.images.lock().clone();
         records.retain(|name, _| !name.ends_with(PRELOADED_SUFFIX));
         records

@@ -31,7 +31,8 @@ pub use renewal::Renewal;
 use request::CertificatePurpose;
 pub use request::RequestError;
 pub(crate) use request::{obtain_client_certificate, obtain_serving_certificate};
-pub use token::{JoinToken, TokenError};
+pub(crate) use token::JoinToken;
+pub use token::TokenError;
 
 /// Maximum number of times that a joining node repeats its certificate request. Retries are needed
 /// after the whole cluster was off. The node's name counts as taken until its Node is no longer

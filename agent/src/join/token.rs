@@ -6,7 +6,7 @@ use super::identity;
 
 /// A parsed join token.
 #[derive(Clone, PartialEq, Eq)]
-pub struct JoinToken {
+pub(crate) struct JoinToken {
     pin: String,
     id: String,
     secret: String,

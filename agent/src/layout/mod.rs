@@ -20,7 +20,7 @@ const LOG: &str = "/var/log";
 
 /// The locations of the kubelet's directories and log directories for one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Layout {
+pub(crate) struct Layout {
     kubelet: PathBuf,
     log: PathBuf,
 }
@@ -29,7 +29,7 @@ impl Layout {
     /// Returns the paths that the node with this data directory uses for `/var/lib/kubelet` and
     /// `/var/log`. These are either the standard paths, or directories inside `data_dir`. No
     /// directory is created.
-    pub fn of(data_dir: &Path) -> Self {
+    pub(crate) fn of(data_dir: &Path) -> Self {
         let standard = Self::at_standard_paths();
         if standard.belongs_to(data_dir) { standard } else { Self::in_data_dir(data_dir) }
     }
@@ -44,22 +44,22 @@ impl Layout {
 
     /// Returns the node's equivalent of `/var/lib/kubelet`. The directory is on a mount with shared
     /// propagation.
-    pub fn kubelet_dir(&self) -> PathBuf {
+    pub(crate) fn kubelet_dir(&self) -> PathBuf {
         self.kubelet.clone()
     }
 
     /// Returns the directory that contains the [`Self::pod_dir`] of every pod.
-    pub fn pods(&self) -> PathBuf {
+    pub(crate) fn pods(&self) -> PathBuf {
         self.kubelet.join("pods")
     }
 
     /// The directory in which a pod's volumes are mounted.
-    pub fn pod_dir(&self, uid: &str) -> PathBuf {
+    pub(crate) fn pod_dir(&self, uid: &str) -> PathBuf {
         self.pods().join(uid)
     }
 
     /// Returns the directory that contains the sockets, data and staged volumes of CSI drivers.
-    pub fn plugins(&self) -> PathBuf {
+    pub(crate) fn plugins(&self) -> PathBuf {
         self.kubelet.join("plugins")
     }
 
@@ -70,18 +70,18 @@ impl Layout {
     }
 
     /// Returns the directory in which plug-ins create a socket in order to register with the agent.
-    pub fn plugins_registry(&self) -> PathBuf {
+    pub(crate) fn plugins_registry(&self) -> PathBuf {
         self.kubelet.join("plugins_registry")
     }
 
     /// Returns the directory that contains the sockets of device plug-ins.
-    pub fn device_plugins(&self) -> PathBuf {
+    pub(crate) fn device_plugins(&self) -> PathBuf {
         self.kubelet.join("device-plugins")
     }
 
     /// Returns the node's equivalent of `/var/log`, which contains the directories `pods` and
     /// `containers`.
-    pub fn log_dir(&self) -> PathBuf {
+    pub(crate) fn log_dir(&self) -> PathBuf {
         self.log.clone()
     }
 
@@ -105,7 +105,7 @@ impl Layout {
 
     /// Translates a standard path, such as `/var/lib/kubelet`, to this node's real path on the
     /// host. Pods and plug-ins specify standard paths.
-    pub fn on_host(&self, path: impl AsRef<Path>) -> PathBuf {
+    pub(crate) fn on_host(&self, path: impl AsRef<Path>) -> PathBuf {
         // A plug-in may name a file in one of its own `hostPath` volumes.
         if let Some(location) = LabDisk::of(self).and_then(|disk| disk.find(path.as_ref())) {
             return location;
@@ -120,7 +120,7 @@ impl Layout {
 
     /// Translates a real path on the host to the standard path that pods use for it. This is the
     /// reverse of [`Self::on_host`].
-    pub fn in_pods(&self, path: impl AsRef<Path>) -> PathBuf {
+    pub(crate) fn in_pods(&self, path: impl AsRef<Path>) -> PathBuf {
         self.translate_path_to_layout(path.as_ref(), &Self::at_standard_paths())
     }
 

@@ -12,7 +12,7 @@ use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, IntGaugeVec, Op
 
 /// The agent's metrics; cheap to clone.
 #[derive(Clone)]
-pub struct Metrics {
+pub(crate) struct Metrics {
     registry: Registry,
     pods: IntGauge,
     kubelet_node: IntGaugeVec,
@@ -34,7 +34,7 @@ pub struct Metrics {
 
 impl Metrics {
     /// Creates and registers the agent's metrics, with all values at zero.
-    pub fn new() -> prometheus::Result<Self> {
+    pub(crate) fn new() -> prometheus::Result<Self> {
         let registry = Registry::new();
         let pods = IntGauge::new("skiff_agent_pods", "Pods that this node looks after.")?;
         let start_seconds = Histogram::with_opts(HistogramOpts::new(
@@ -91,7 +91,7 @@ impl Metrics {
     /// Returns all of the agent's metrics in Prometheus' text format. First updates the gauges for
     /// the node's name from `node`, and the gauges for the numbers of pods and containers from
     /// `pods`.
-    pub fn render(&self, node: &str, pods: &[impl AsRef<Pod>]) -> String {
+    pub(crate) fn render(&self, node: &str, pods: &[impl AsRef<Pod>]) -> String {
         let count = |number: usize| i64::try_from(number).unwrap_or(i64::MAX);
         self.pods.set(count(pods.len()));
         self.kubelet_node.with_label_values(&[node]).set(1);

@@ -14,7 +14,7 @@ use crate::config::thresholds::{Bounds, Signal};
 
 /// The machine's properties at the start of the agent.
 #[derive(Debug, Clone)]
-pub struct Machine {
+pub(crate) struct Machine {
     /// The number of CPUs that the agent's process may use. The kubelet differs here, and counts
     /// all CPUs of the machine.
     cpus: usize,
@@ -33,7 +33,7 @@ pub struct Machine {
 impl Machine {
     /// Reads the properties of this machine. The disk that contains `data_dir` is measured as the
     /// storage for pods.
-    pub fn read(data_dir: &Path) -> io::Result<Self> {
+    pub(crate) fn read(data_dir: &Path) -> io::Result<Self> {
         let line = |path: &str| fs::read_to_string(path).map(|text| text.trim().to_owned());
         let machine_id = line("/etc/machine-id")
             .or_else(|_| line("/var/lib/dbus/machine-id"))

@@ -55,11 +55,12 @@ use condition::PolicyWarning;
 pub(crate) use condition::compute_node_conditions as conditions;
 pub use facts::NodeFacts;
 pub(crate) use lease::new_lease;
-pub use machine::Machine;
+pub(crate) use machine::Machine;
 pub(crate) use machine::parse_meminfo_bytes;
 pub use memory::memory_bytes;
+pub(crate) use pressure::Kind;
 pub(crate) use pressure::count_free_process_ids;
-pub use pressure::{Kind, Pressures, Shortage};
+pub use pressure::{Pressures, Shortage};
 use pressure_watch::PressureTracker;
 use reconcile::Reconciler;
 pub(crate) use register::parse_taint;
@@ -84,7 +85,7 @@ pub struct Health {
 }
 
 /// Registers this node, and keeps its Node object and its Lease up to date.
-pub struct NodeAgent {
+pub(crate) struct NodeAgent {
     config: Config,
     client: kube::Client,
     runtime: Arc<dyn Runtime>,
@@ -115,7 +116,7 @@ pub struct NodeAgent {
 impl NodeAgent {
     /// Creates the node agent and reads the machine's properties. Nothing is written to the API
     /// yet.
-    pub fn new(
+    pub(crate) fn new(
         config: Config,
         client: kube::Client,
         runtime: Arc<dyn Runtime>,
@@ -151,7 +152,7 @@ impl NodeAgent {
     }
 
     /// Adds devices to the node's capacity. Only the first call has an effect.
-    pub fn set_devices(&self, devices: Arc<Devices>) {
+    pub(crate) fn set_devices(&self, devices: Arc<Devices>) {
         // Store the node's devices. If an earlier call has already stored devices, `set` fails and
         // keeps those. That error can be ignored.
         let _ = self.devices.set(devices);
@@ -159,7 +160,7 @@ impl NodeAgent {
 
     /// Returns the node's allocatable resources, which are the part of its capacity that pods can
     /// use.
-    pub fn allocatable(&self) -> BTreeMap<String, Quantity> {
+    pub(crate) fn allocatable(&self) -> BTreeMap<String, Quantity> {
         let Config { reserved, thresholds, .. } = &self.config;
         machine::compute_allocatable(&self.capacity(), reserved, &thresholds.hard)
     }
@@ -172,18 +173,18 @@ impl NodeAgent {
     }
 
     /// The machine's memory in bytes.
-    pub fn memory_bytes(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         self.machine.memory_bytes
     }
 
     /// Subscribes to the node's resource pressure. Each change is sent immediately. While a
     /// resource is short, the measurement of every heartbeat is sent, even if nothing has changed.
-    pub fn pressures(&self) -> watch::Receiver<Pressures> {
+    pub(crate) fn pressures(&self) -> watch::Receiver<Pressures> {
         self.pressures_tx.subscribe()
     }
 
     /// Subscribes to the labels and taints that the Node has in the API.
-    pub fn facts(&self) -> watch::Receiver<NodeFacts> {
+    pub(crate) fn facts(&self) -> watch::Receiver<NodeFacts> {
         self.facts_tx.subscribe()
     }
 
@@ -213,7 +214,7 @@ impl NodeAgent {
     ///
     /// `registered` is the Node as the API server returned it. `api_back` is notified when the API
     /// server responds again after an outage.
-    pub async fn run(
+    pub(crate) async fn run(
         self: Arc<Self>,
         registered: Node,
         health: Health,

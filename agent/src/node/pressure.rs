@@ -27,7 +27,7 @@ pub struct Shortage {
 
 /// The kinds of resources that a node can run short of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// Memory, measured in bytes.
     Memory,
     /// Disk space, measured in bytes.
@@ -40,7 +40,7 @@ pub enum Kind {
 
 impl Kind {
     /// Returns the kind of resource that `signal` measures.
-    pub fn of(signal: Signal) -> Self {
+    pub(crate) fn of(signal: Signal) -> Self {
         match signal {
             Signal::Memory => Self::Memory,
             Signal::Nodefs | Signal::Imagefs => Self::Disk,
@@ -50,7 +50,7 @@ impl Kind {
     }
 
     /// The resource's name in Kubernetes.
-    pub fn resource(self) -> &'static str {
+    pub(crate) fn resource(self) -> &'static str {
         match self {
             Self::Memory => "memory",
             Self::Disk => "ephemeral-storage",
@@ -60,7 +60,7 @@ impl Kind {
     }
 
     /// Returns the type of the node condition that reports a shortage of this resource.
-    pub fn condition(self) -> &'static str {
+    pub(crate) fn condition(self) -> &'static str {
         match self {
             Self::Memory => "MemoryPressure",
             Self::Disk | Self::Inodes => "DiskPressure",

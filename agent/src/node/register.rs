@@ -41,7 +41,10 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 impl NodeAgent {
     /// Creates the Node object, or updates its labels if it exists. Retries until the API server
     /// accepts the request. Returns `Ok(None)` if `cancel` fires first.
-    pub async fn register(&self, cancel: &CancellationToken) -> anyhow::Result<Option<Node>> {
+    pub(crate) async fn register(
+        &self,
+        cancel: &CancellationToken,
+    ) -> anyhow::Result<Option<Node>> {
         let mut wait = RETRY_MIN;
         loop {
             match self.try_register().await {
@@ -239,7 +242,7 @@ impl NodeAgent {
 
     /// Waits until the Node has a podCIDR for every IP family of the cluster, and returns these
     /// ranges. Returns `None` if `cancel` fires first.
-    pub async fn pod_cidr(&self, cancel: &CancellationToken) -> Option<Cidrs> {
+    pub(crate) async fn pod_cidr(&self, cancel: &CancellationToken) -> Option<Cidrs> {
         let mut node_watch = self.watch_node_object();
         loop {
             let Change::Put(node) = cancel.run_until_cancelled(node_watch.next()).await? else {

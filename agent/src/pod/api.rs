@@ -19,7 +19,7 @@ use crate::revision::{Revision, revision_of};
 
 /// Deletes the Pod object from the API without a grace period. The call also succeeds if the object
 /// is already deleted, or if a new pod now has the same name.
-pub async fn delete_object(client: &Client, pod: &Pod) -> anyhow::Result<()> {
+pub(crate) async fn delete_object(client: &Client, pod: &Pod) -> anyhow::Result<()> {
     let params = DeleteParams {
         preconditions: Some(Preconditions {
             uid: pod.metadata.uid.clone(),

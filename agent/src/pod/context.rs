@@ -46,7 +46,7 @@ const NODE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects pods to the network.
 #[async_trait]
-pub trait Network: Send + Sync {
+pub(crate) trait Network: Send + Sync {
     /// Connects the pod's sandbox to the pod network, and forwards the host ports `ports` to the
     /// pod. Returns the pod's IP addresses. It is safe to repeat the call for the same sandbox.
     async fn attach(&self, uid: &str, sandbox_pid: i32, ports: &[HostPort]) -> anyhow::Result<Ips>;
@@ -67,7 +67,7 @@ impl Network for PodNetwork {
 }
 
 /// The configuration, clients and caches that all pod workers on a node share.
-pub struct Context {
+pub(crate) struct Context {
     /// The agent's configuration.
     pub config: Config,
     /// The API client.
@@ -135,13 +135,13 @@ impl Context {
 
     /// Returns the values that identify the owner of the pod's containers. These are the ID of the
     /// agent's data directory, the node's name and the pod.
-    pub fn owner<'a>(&'a self, pod: &'a Pod) -> Owner<'a> {
+    pub(crate) fn owner<'a>(&'a self, pod: &'a Pod) -> Owner<'a> {
         Owner { instance: &self.config.instance, node: &self.config.node_name, pod }
     }
 
     /// Disconnects the pod from the pod network, and then notifies the add-ons. The notification
     /// releases the NetworkPolicy rules for the pod.
-    pub async fn detach(&self, pod: &Pod) -> anyhow::Result<()> {
+    pub(crate) async fn detach(&self, pod: &Pod) -> anyhow::Result<()> {
         self.network.detach(uid(pod)).await?;
         self.notify_add_ons(pod, SandboxStep::Detached).await
     }
@@ -161,7 +161,7 @@ impl Context {
 
     /// Decides whether this node runs a new pod, and allocates the pod's devices. Returns `None` if
     /// the pod is admitted, and otherwise the reason for the rejection.
-    pub async fn admit(&self, pod: &Pod) -> Option<Refusal> {
+    pub(crate) async fn admit(&self, pod: &Pod) -> Option<Refusal> {
         let host = Host {
             app_armor: self.app_armor,
             pressures: *self.pressures.borrow(),
@@ -242,7 +242,7 @@ impl Context {
     }
 
     /// Returns the Services that appear in the environment variables of the pod's containers.
-    pub async fn services(&self, pod: &Pod) -> Vec<Arc<Service>> {
+    pub(crate) async fn services(&self, pod: &Pod) -> Vec<Arc<Service>> {
         self.objects.services(pod.metadata.namespace.as_deref().unwrap_or_default()).await
     }
 }

@@ -9,7 +9,7 @@ use skiff_api::pod::{is_evictable, is_sidecar, parse_quantity, spec};
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 
 /// Whether the volume is an `emptyDir` that is stored on the node's disk, not in memory.
-pub fn is_on_disk(volume: &Volume) -> bool {
+pub(crate) fn is_on_disk(volume: &Volume) -> bool {
     let Some(empty_dir) = &volume.empty_dir else { return false };
     // A missing or empty `medium` means the node's disk.
     empty_dir.medium.as_deref().is_none_or(str::is_empty)
@@ -18,7 +18,7 @@ pub fn is_on_disk(volume: &Volume) -> bool {
 /// Returns whether the agent must monitor the pod's disk usage. That is the case if the pod can be
 /// evicted and has a disk limit. A disk limit is an `ephemeral-storage` limit, or the `sizeLimit`
 /// of an `emptyDir` on disk.
-pub fn has_disk_limits(pod: &Pod) -> bool {
+pub(crate) fn has_disk_limits(pod: &Pod) -> bool {
     if !is_evictable(pod) {
         return false;
     }
@@ -28,7 +28,7 @@ pub fn has_disk_limits(pod: &Pod) -> bool {
 
 /// Converts a limit to bytes. Returns `None` if the limit is invalid or zero, because zero means
 /// that there is no limit.
-pub fn limit_bytes(limit: &Quantity) -> Option<u64> {
+pub(crate) fn limit_bytes(limit: &Quantity) -> Option<u64> {
     let quantity = parse_quantity(limit)?;
     let bytes = u64::try_from(quantity.bytes()).ok()?;
     (bytes > 0).then_some(bytes)
@@ -36,7 +36,7 @@ pub fn limit_bytes(limit: &Quantity) -> Option<u64> {
 
 /// Returns each `emptyDir` volume on the node's disk that has a `sizeLimit`, together with that
 /// limit.
-pub fn limited_volumes(pod: &Pod) -> impl Iterator<Item = (&Volume, &Quantity)> {
+pub(crate) fn limited_volumes(pod: &Pod) -> impl Iterator<Item = (&Volume, &Quantity)> {
     let volumes = spec(pod).volumes.iter().flatten().filter(|volume| is_on_disk(volume));
     volumes.filter_map(|volume| {
         let limit = volume.empty_dir.as_ref()?.size_limit.as_ref()?;
@@ -45,12 +45,12 @@ pub fn limited_volumes(pod: &Pod) -> impl Iterator<Item = (&Volume, &Quantity)> 
 }
 
 /// Returns the pod's init containers, followed by its main containers.
-pub fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers)
 }
 
 /// Returns the container's limit for `ephemeral-storage`, or `None` if it has no such limit.
-pub fn container_limit(container: &Container) -> Option<&Quantity> {
+pub(crate) fn container_limit(container: &Container) -> Option<&Quantity> {
     let limits = container.resources.as_ref()?.limits.as_ref()?;
     limits.get(EPHEMERAL_STORAGE).filter(|limit| limit_bytes(limit).is_some())
 }
@@ -61,7 +61,7 @@ pub fn container_limit(container: &Container) -> Option<&Quantity> {
 /// Add up the limits of the containers that run at the same time. The largest such sum is the pod's
 /// limit. As in the kubelet, a container without a limit adds nothing to the sum, but its disk
 /// usage still counts.
-pub fn pod_limit(pod: &Pod) -> Option<u64> {
+pub(crate) fn pod_limit(pod: &Pod) -> Option<u64> {
     let limit_of =
         |container: &Container| container_limit(container).and_then(limit_bytes).unwrap_or(0);
 

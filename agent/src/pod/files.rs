@@ -17,7 +17,7 @@ const MAX_SEARCH_DOMAINS: usize = 32;
 
 /// Returns the pod's host name. If `spec.hostnameOverride` is set, it is used unchanged. Otherwise
 /// the host name is `spec.hostname` or the pod's name, truncated to a valid length.
-pub fn hostname(pod: &Pod) -> String {
+pub(crate) fn hostname(pod: &Pod) -> String {
     if let Some(name) = &spec(pod).hostname_override {
         return name.clone();
     }
@@ -38,7 +38,7 @@ const MAX_HOSTNAME_LENGTH: usize = 64;
      ({MAX_HOSTNAME_LENGTH} characters is the max, {length} characters requested)",
     length = .fqdn.len()
 )]
-pub struct FqdnTooLong {
+pub(crate) struct FqdnTooLong {
     fqdn: String,
 }
 
@@ -46,7 +46,7 @@ pub struct FqdnTooLong {
 /// `setHostnameAsFQDN` it is the fully qualified domain name (FQDN), if the pod has one.
 ///
 /// Returns an error if the FQDN is longer than the kernel allows.
-pub fn sandbox_hostname(pod: &Pod, cluster_domain: &str) -> Result<String, FqdnTooLong> {
+pub(crate) fn sandbox_hostname(pod: &Pod, cluster_domain: &str) -> Result<String, FqdnTooLong> {
     let wants_fqdn = spec(pod).set_hostname_as_fqdn == Some(true);
     let Some(full_name) = fqdn(pod, cluster_domain).filter(|_| wants_fqdn) else {
         return Ok(hostname(pod));
@@ -59,7 +59,7 @@ pub fn sandbox_hostname(pod: &Pod, cluster_domain: &str) -> Result<String, FqdnT
 
 /// Returns the pod's fully qualified domain name (FQDN) under its headless Service. Returns `None`
 /// if the pod has no `spec.subdomain`, or if it has a `spec.hostnameOverride`.
-pub fn fqdn(pod: &Pod, cluster_domain: &str) -> Option<String> {
+pub(crate) fn fqdn(pod: &Pod, cluster_domain: &str) -> Option<String> {
     if spec(pod).hostname_override.is_some() {
         return None;
     }
@@ -69,7 +69,7 @@ pub fn fqdn(pod: &Pod, cluster_domain: &str) -> Option<String> {
 }
 
 /// Returns the text of `/etc/hosts` for a pod that has its own network namespace.
-pub fn hosts(pod: &Pod, ips: &[IpAddr], cluster_domain: &str) -> String {
+pub(crate) fn hosts(pod: &Pod, ips: &[IpAddr], cluster_domain: &str) -> String {
     let mut text = String::from(
         "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
          fe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n",
@@ -88,7 +88,7 @@ pub fn hosts(pod: &Pod, ips: &[IpAddr], cluster_domain: &str) -> String {
 
 /// Returns the text of `/etc/hosts` for a pod with `hostNetwork`. It consists of the node's hosts
 /// file, followed by the pod's `hostAliases`.
-pub fn node_hosts(pod: &Pod, node_hosts_file: &str) -> String {
+pub(crate) fn node_hosts(pod: &Pod, node_hosts_file: &str) -> String {
     format!(
         "# Kubernetes-managed hosts file (host network).\n{node_hosts_file}{}",
         host_aliases(pod)
@@ -97,7 +97,7 @@ pub fn node_hosts(pod: &Pod, node_hosts_file: &str) -> String {
 
 /// Returns the lines of `/etc/hosts` for the pod's `hostAliases`. The text is empty if the pod has
 /// no aliases.
-pub fn host_aliases(pod: &Pod) -> String {
+pub(crate) fn host_aliases(pod: &Pod) -> String {
     let aliases = spec(pod).host_aliases.iter().flatten();
     let lines: String = aliases
         .map(|alias| {
@@ -115,7 +115,7 @@ pub fn host_aliases(pod: &Pod) -> String {
 ///
 /// `host` is the text of the node's `/etc/resolv.conf`. If the node runs a local resolver, a file
 /// lists that resolver's upstream servers. `uplink` is the text of this file.
-pub fn resolv_conf(
+pub(crate) fn resolv_conf(
     pod: &Pod,
     cluster_dns: IpAddr,
     cluster_domain: &str,

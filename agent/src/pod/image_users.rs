@@ -25,7 +25,7 @@ const MAX_CACHED_IMAGES: usize = 256;
 
 /// The users and groups that one image defines in `/etc/passwd` and `/etc/group`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ImageUsers {
+pub(crate) struct ImageUsers {
     /// The users in `/etc/passwd`, in the order of the file.
     users: Vec<PasswdEntry>,
     /// The groups in `/etc/group`.
@@ -71,7 +71,7 @@ impl GroupEntry {
 
 impl ImageUsers {
     /// Parses the texts of `/etc/passwd` and `/etc/group`. Invalid lines are skipped.
-    pub fn parse(passwd: &str, group: &str) -> Self {
+    pub(crate) fn parse(passwd: &str, group: &str) -> Self {
         Self {
             users: passwd.lines().filter_map(PasswdEntry::parse).collect(),
             groups: group.lines().filter_map(GroupEntry::parse).collect(),
@@ -80,7 +80,7 @@ impl ImageUsers {
 
     /// Returns the primary group ID of `user`, which is a user name or a numeric user ID. The image
     /// may not define the user. The result is then group 0 for a numeric ID, and `None` for a name.
-    pub fn own_group(&self, user: &str) -> Option<i64> {
+    pub(crate) fn own_group(&self, user: &str) -> Option<i64> {
         if let Some(entry) = self.find_user(user) {
             return Some(entry.primary_gid);
         }
@@ -90,7 +90,7 @@ impl ImageUsers {
 
     /// Returns the IDs of the user's supplementary groups, which come in addition to the primary
     /// group. These are the groups in `/etc/group` that list the user as a member.
-    pub fn further_groups(&self, user: &str) -> Vec<i64> {
+    pub(crate) fn further_groups(&self, user: &str) -> Vec<i64> {
         let Some(entry) = self.find_user(user) else { return Vec::new() };
         let user_groups = self.groups.iter().filter(|group| group.members.contains(&entry.name));
         user_groups.map(|group| group.gid).collect()
@@ -105,14 +105,14 @@ impl ImageUsers {
 
 /// Caches the users and groups of each image, so that an image's files are read only once.
 #[derive(Default)]
-pub struct ImageUsersCache {
+pub(crate) struct ImageUsersCache {
     users_by_image_id: Mutex<HashMap<String, Arc<OnceCell<Arc<ImageUsers>>>>>,
 }
 
 impl ImageUsersCache {
     /// Returns the users and groups of an image. The first call for an image reads them from its
     /// files, and later calls use the cache.
-    pub async fn of(
+    pub(crate) async fn of(
         &self,
         image: &Image,
         runtime: &dyn Runtime,

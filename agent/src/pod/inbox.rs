@@ -23,7 +23,7 @@ use crate::runtime::Container;
 /// The unread messages for the task that manages one pod. The inbox also contains the state that
 /// this task shares with other tasks, such as the newest version of the Pod.
 #[derive(Default)]
-pub struct Inbox {
+pub(crate) struct Inbox {
     /// The messages that the worker has not read yet.
     messages: Mutex<UnreadWorkerMessages>,
     /// Wakes the worker, so that it reads the messages and plans again.
@@ -95,13 +95,13 @@ impl Inbox {
 
     /// Sends a new version of the Pod object to the pod's worker. Call this when the pod has
     /// changed in the API.
-    pub fn pod(&self, pod: Arc<Pod>) {
+    pub(crate) fn pod(&self, pod: Arc<Pod>) {
         self.set_latest_pod(pod.clone());
         self.send(|messages| messages.pod = Some(pod));
     }
 
     /// Tells the worker that the pod was deleted from the API.
-    pub fn gone(&self) {
+    pub(crate) fn gone(&self) {
         self.release_resources();
         self.is_gone.store(true, Ordering::Relaxed);
         self.send(|messages| messages.gone = true);
@@ -151,7 +151,7 @@ impl Inbox {
 
     /// Sends the pod's worker a complete list of the pod's containers. Drops the unread messages
     /// about single containers that have started or exited, because the list is newer.
-    pub fn containers(&self, containers: Vec<Container>) {
+    pub(crate) fn containers(&self, containers: Vec<Container>) {
         self.send(|messages| {
             messages.containers = Some(containers);
             messages.runtime_lost = false;
@@ -174,22 +174,22 @@ impl Inbox {
     }
 
     /// Tells the worker that the container `id` has exited or was removed.
-    pub fn touched(&self, id: &str) {
+    pub(crate) fn touched(&self, id: &str) {
         self.send(|messages| messages.exited_or_removed.insert(id.to_owned()));
     }
 
     /// Tells the worker that the container `id` was started.
-    pub fn started(&self, id: &str) {
+    pub(crate) fn started(&self, id: &str) {
         self.send(|messages| messages.started.insert(id.to_owned()));
     }
 
     /// Tells the worker that the probe results of the container `id` have changed.
-    pub fn health(&self, id: &str, health: Health) {
+    pub(crate) fn health(&self, id: &str, health: Health) {
         self.send(|messages| messages.health.insert(id.to_owned(), health));
     }
 
     /// Tells the worker that one of the pod's referenced objects, such as a ConfigMap, has changed.
-    pub fn objects(&self) {
+    pub(crate) fn objects(&self) {
         self.send(|messages| messages.objects_changed = true);
     }
 

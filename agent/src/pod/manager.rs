@@ -51,7 +51,7 @@ const RUNTIME_RETRY_MAX: Duration = Duration::from_secs(5);
 
 /// Starts a worker for each pod of this node, and passes changes from the API and the container
 /// runtime to the workers.
-pub struct Manager {
+pub(crate) struct Manager {
     ctx: Arc<Context>,
     workers: Arc<PodWorkers>,
     /// Publishes the error of the container runtime while the runtime is unavailable, and `None`
@@ -108,7 +108,7 @@ impl Manager {
     /// Creates the pod manager, which starts a worker task for each pod of this node. Through
     /// `runtime_tx`, it reports whether the container runtime is unavailable. The caller notifies
     /// `api_recovered` when the API server is available again after an outage.
-    pub fn new(
+    pub(crate) fn new(
         ctx: Arc<Context>,
         manifests: Option<ManifestDir>,
         runtime_tx: watch::Sender<Option<String>>,
@@ -137,7 +137,7 @@ impl Manager {
 
     /// Starts and supervises a worker task for each pod of this node, until the agent is cancelled.
     /// The pods' containers keep running after that.
-    pub async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let cancel = self.cancel.clone();
         // List the existing containers before the first pod is handled, so that the workers adopt
         // these containers.

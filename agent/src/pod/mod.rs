@@ -20,29 +20,29 @@ pub mod model;
 pub mod restart_policy;
 mod restores;
 
-pub mod plan;
-pub mod resize;
-pub mod status;
+pub(crate) mod plan;
+pub(crate) mod resize;
+pub(crate) mod status;
 
-pub mod inbox;
-pub mod manager;
-pub mod static_pods;
+pub(crate) mod inbox;
+pub(crate) mod manager;
+pub(crate) mod static_pods;
 mod vanished;
-pub mod worker;
-pub mod workers;
+pub(crate) mod worker;
+pub(crate) mod workers;
 
-pub mod api;
-pub mod apply;
-pub mod context;
+pub(crate) mod api;
+pub(crate) mod apply;
+pub(crate) mod context;
 
-pub mod container;
-pub mod disk_limits;
-pub mod files;
+pub(crate) mod container;
+pub(crate) mod disk_limits;
+pub(crate) mod files;
 mod hooks;
-pub mod image_users;
-pub mod objects;
-pub mod read_write_once_pod;
-pub mod resources;
+pub(crate) mod image_users;
+pub(crate) mod objects;
+pub(crate) mod read_write_once_pod;
+pub(crate) mod resources;
 pub(crate) mod shim_groups;
 
 #[cfg(test)]

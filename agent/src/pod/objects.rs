@@ -25,10 +25,10 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A callback that wakes the worker of the pod with the given UID.
-pub type Wake = Arc<dyn Fn(&str) + Send + Sync>;
+pub(crate) type Wake = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Caches of the ConfigMaps, Secrets and Services that this node's pods use.
-pub struct Objects {
+pub(crate) struct Objects {
     /// The ConfigMaps that the pods use.
     pub config_maps: Watched<ConfigMap>,
     /// The Secrets that the pods use.
@@ -39,7 +39,7 @@ pub struct Objects {
 impl Objects {
     /// Creates the caches. Also returns the task that watches all Services, which the caller must
     /// run.
-    pub fn new(
+    pub(crate) fn new(
         client: Client,
         wake: Wake,
         cancel: CancellationToken,
@@ -63,7 +63,7 @@ impl Objects {
     /// namespace `default`.
     ///
     /// The list is empty if the first list of Services does not arrive in time.
-    pub async fn services(&self, namespace: &str) -> Vec<Arc<Service>> {
+    pub(crate) async fn services(&self, namespace: &str) -> Vec<Arc<Service>> {
         if !self.wait_for_services_synced().await {
             return Vec::new();
         }
@@ -93,7 +93,7 @@ impl Objects {
 
     /// Whether any Service selects the pod. Until the first list of Services has arrived, the
     /// result is always true.
-    pub fn is_served(&self, pod: &Pod) -> bool {
+    pub(crate) fn is_served(&self, pod: &Pod) -> bool {
         let namespace = &pod.metadata.namespace;
         let labels = pod.metadata.labels.as_ref();
         let cache = self.services_rx.borrow();
@@ -105,7 +105,7 @@ impl Objects {
 
     /// Records that the pod with this UID no longer needs its ConfigMaps and Secrets. Watches that
     /// no other pod needs are stopped.
-    pub fn release(&self, uid: &str) {
+    pub(crate) fn release(&self, uid: &str) {
         self.config_maps.release(uid);
         self.secrets.release(uid);
     }
@@ -120,7 +120,7 @@ fn service_selects_labels(service: &Service, labels: Option<&BTreeMap<String, St
 }
 
 /// A cache for objects of one kind, in which each object has its own watch.
-pub struct Watched<K> {
+pub(crate) struct Watched<K> {
     client: Client,
     wake: Wake,
     /// The running watches, by the namespace and name of their object.
@@ -151,7 +151,7 @@ where
 
     /// Returns the current object, or `Ok(None)` if it does not exist. From now on, the worker of
     /// the pod with this `uid` is woken whenever the object changes.
-    pub async fn get(
+    pub(crate) async fn get(
         &self,
         namespace: &str,
         name: &str,

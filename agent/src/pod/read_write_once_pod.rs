@@ -16,7 +16,7 @@ use skiff_api::volume::claim_name;
 /// `ReadWriteOncePod`. This data is only kept in memory. After a restart of the agent, a claim
 /// belongs to the pod that is already running with it.
 #[derive(Debug, Default)]
-pub struct ReadWriteOncePodClaims {
+pub(crate) struct ReadWriteOncePodClaims {
     /// The UID of the pod that owns each claim, by the claim's namespace and name.
     owners: Mutex<HashMap<(String, String), String>>,
 }
@@ -24,12 +24,17 @@ pub struct ReadWriteOncePodClaims {
 /// The error for a pod whose claim is owned by another pod on this node.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("volume uses the ReadWriteOncePod access mode and is already in use by another pod")]
-pub struct ClaimInUse;
+pub(crate) struct ClaimInUse;
 
 impl ReadWriteOncePodClaims {
     /// Makes `pod` the owner of the claim. `others` are the pods of this node. Returns an error if
     /// another of these pods already owns the claim.
-    pub fn take(&self, pod: &Pod, claim: &str, others: &[Arc<Pod>]) -> Result<(), ClaimInUse> {
+    pub(crate) fn take(
+        &self,
+        pod: &Pod,
+        claim: &str,
+        others: &[Arc<Pod>],
+    ) -> Result<(), ClaimInUse> {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         let key = (namespace, claim.to_owned());
         let mut owners = self.owners.lock();
@@ -59,7 +64,7 @@ impl ReadWriteOncePodClaims {
 }
 
 /// Whether the volume has the access mode `ReadWriteOncePod`.
-pub fn is_read_write_once_pod(volume: &PersistentVolume) -> bool {
+pub(crate) fn is_read_write_once_pod(volume: &PersistentVolume) -> bool {
     let modes = volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref());
     modes.unwrap_or_default().iter().any(|mode| mode == "ReadWriteOncePod")
 }

@@ -27,14 +27,14 @@ use crate::cgroup::controllers::{self, enforceable_limits};
 use crate::runtime::Limits;
 
 /// The type of the pod condition which reports that a requested resize does not fit on the node.
-pub const RESIZE_PENDING: &str = "PodResizePending";
+pub(crate) const RESIZE_PENDING: &str = "PodResizePending";
 
 /// The resources that an in-place resize can change.
 const RESIZABLE_RESOURCES: [&str; 2] = ["cpu", "memory"];
 
 /// The amount of each resource by its name, in thousandths of the resource's unit (such as
 /// millicores).
-pub type Amounts = BTreeMap<String, i64>;
+pub(crate) type Amounts = BTreeMap<String, i64>;
 
 /// Finds the status of the main container or init container with this name.
 pub(super) fn find_container_status<'a>(
@@ -55,7 +55,7 @@ fn shows_current_resources(container_status: &ContainerStatus) -> bool {
 /// Returns whether the user has asked for a resize of the pod. That is the case if the pod's spec
 /// has other resources than the containers have now. The status `given` shows the current
 /// resources.
-pub fn is_asked(pod: &Pod, given: &PodStatus) -> bool {
+pub(crate) fn is_asked(pod: &Pod, given: &PodStatus) -> bool {
     let spec = spec(pod);
     let mut containers = spec.init_containers.iter().flatten().chain(&spec.containers);
     containers.any(|container| match find_container_status(given, &container.name) {
@@ -87,7 +87,7 @@ fn needs_resize(spec: &PodSpec, desired: &Container, observed: &ContainerStatus)
 /// Checks whether the node has room for the pod's new requests. `used` contains the resources that
 /// the other pods use. Returns `None` if the resize fits, and otherwise the reason why it must
 /// wait.
-pub fn judge(
+pub(crate) fn judge(
     pod: &Pod,
     allocatable: &BTreeMap<String, Quantity>,
     used: &Amounts,
@@ -155,7 +155,7 @@ fn find_resource_shortage(
 /// precedence over the resize of `pod`. Waiting resizes are ordered by the pod's priority, then by
 /// its QoS class, and then by waiting time. If an earlier resize does not fit, the next one may use
 /// the free resources.
-pub fn used_by_others<'a>(
+pub(crate) fn used_by_others<'a>(
     pod: &'a Pod,
     others: impl IntoIterator<Item = (&'a Pod, bool)>,
     allocatable: &BTreeMap<String, Quantity>,
@@ -225,7 +225,7 @@ fn sum_except_index(amounts: &[Amounts], left_out: usize) -> Amounts {
 
 /// Returns a copy of the pod with each container's current resources, instead of those that the
 /// spec asks for. The current resources come from the status `given`.
-pub fn as_given(pod: &Pod, given: &PodStatus) -> Pod {
+pub(crate) fn as_given(pod: &Pod, given: &PodStatus) -> Pod {
     let mut pod = pod.clone();
     let Some(spec) = &mut pod.spec else { return pod };
     let init_containers = spec.init_containers.iter_mut().flatten();
@@ -241,7 +241,11 @@ pub fn as_given(pod: &Pod, given: &PodStatus) -> Pod {
 
 /// Returns the desired limits of a running container if they differ from its current limits.
 /// Returns `None` if nothing needs to change. Limits that the kernel cannot enforce are ignored.
-pub fn other_limits(spec: &PodSpec, container: &Container, attempt: &Attempt) -> Option<Limits> {
+pub(crate) fn other_limits(
+    spec: &PodSpec,
+    container: &Container,
+    attempt: &Attempt,
+) -> Option<Limits> {
     let missing_controllers =
         controllers::missing_cgroup_controllers_from_labels(&attempt.container);
     let desired = enforceable_limits(

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-pub use skiff_api::pod::qos_class;
+pub(crate) use skiff_api::pod::qos_class;
 use skiff_api::pod::{is_sidecar, parse_quantity, requests, spec};
 use skiff_api::quantity::Quantity as Amount;
 
@@ -35,7 +35,7 @@ fn memory_bytes_in(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> 
 /// A container without its own limit gets the pod-level limit. The containers' own CPU requests may
 /// leave a part of the pod-level request over. The containers without a CPU request share that part
 /// equally. See [`pod_limits`] for the limits of the pod as a whole.
-pub fn limits(spec: &PodSpec, container_resources: Option<&ResourceRequirements>) -> Limits {
+pub(crate) fn limits(spec: &PodSpec, container_resources: Option<&ResourceRequirements>) -> Limits {
     let container_limits = limits_in(container_resources);
     let pod_level_limits = limits_in(spec.resources.as_ref());
 
@@ -54,7 +54,7 @@ pub fn limits(spec: &PodSpec, container_resources: Option<&ResourceRequirements>
 
 /// Returns a container's memory limit in bytes. If the container has no memory limit of its own,
 /// the pod-level limit applies.
-pub fn memory_limit_of(
+pub(crate) fn memory_limit_of(
     spec: &PodSpec,
     container_resources: Option<&ResourceRequirements>,
 ) -> Option<i64> {
@@ -72,7 +72,7 @@ pub fn memory_limit_of(
 ///
 /// The result includes a CPU weight for the whole pod, because the weights of its containers count
 /// only inside the pod's cgroup.
-pub fn pod_limits(
+pub(crate) fn pod_limits(
     pod: &Pod,
     pids: Option<i64>,
     node: &BTreeMap<String, Quantity>,
@@ -159,7 +159,7 @@ fn requests_in(resources: Option<&ResourceRequirements>) -> Option<&BTreeMap<Str
 /// Returns the container's out-of-memory score adjustment. When memory runs out, the kernel kills
 /// processes with a higher score first. So `BestEffort` pods are killed first, and `Guaranteed`
 /// pods last.
-pub fn oom_score_adj(spec: &PodSpec, container: &Container, node_memory_bytes: u64) -> i64 {
+pub(crate) fn oom_score_adj(spec: &PodSpec, container: &Container, node_memory_bytes: u64) -> i64 {
     if spec.priority_class_name.as_deref() == Some("system-node-critical") {
         return -997;
     }

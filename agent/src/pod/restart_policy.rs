@@ -101,7 +101,7 @@ pub(super) fn status_shows_pending_restart(pod: &Pod, attempt: &Attempt) -> bool
 
 /// Whether the pod's status in the API shows that the container has exited and will not restart.
 /// This is needed for a container that no longer exists in the container runtime.
-pub fn ended_for_good(pod: &Pod, container: &Container) -> bool {
+pub(crate) fn ended_for_good(pod: &Pod, container: &Container) -> bool {
     known_end(pod, &container.name).is_some_and(|(_, code)| !restarts(pod, container, code))
 }
 
@@ -117,7 +117,7 @@ fn rule_matches_exit_code(rule: &ContainerRestartRule, exit_code: i32) -> bool {
 }
 
 /// Whether the pod's `restartPolicy` is `Never`.
-pub fn is_once(pod: &Pod) -> bool {
+pub(crate) fn is_once(pod: &Pod) -> bool {
     spec(pod).restart_policy.as_deref() == Some("Never")
 }
 

@@ -40,7 +40,7 @@ const CONFIG_HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
 const UID_HASH_BYTES: usize = 16;
 
 /// A directory with the manifests of static pods, which is watched for changes.
-pub struct ManifestDir {
+pub(crate) struct ManifestDir {
     path: PathBuf,
     node_name: String,
     /// The inotify file descriptor that reports changes in the directory. It is wrapped as a pipe,
@@ -51,7 +51,7 @@ pub struct ManifestDir {
 impl ManifestDir {
     /// Starts watching the directory at `path`. Its manifests define static pods for the node
     /// called `node`.
-    pub fn open(path: &Path, node: &str) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path, node: &str) -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
         let watched_events = AddWatchFlags::IN_CLOSE_WRITE
             | AddWatchFlags::IN_CREATE
@@ -65,7 +65,7 @@ impl ManifestDir {
 
     /// Waits until the directory has changed. Returns at once if it has already changed since the
     /// last call.
-    pub async fn changed(&self) -> io::Result<()> {
+    pub(crate) async fn changed(&self) -> io::Result<()> {
         loop {
             self.changes.readable().await?;
             // The content of the inotify events does not matter, because the caller reads the whole
@@ -79,7 +79,7 @@ impl ManifestDir {
 
     /// Reads all manifests in the directory, and returns their pods by UID. If two pods have the
     /// same namespace and name, only the pod whose file name sorts first is used.
-    pub fn read(&self) -> BTreeMap<String, Pod> {
+    pub(crate) fn read(&self) -> BTreeMap<String, Pod> {
         let mut pods = BTreeMap::new();
         for (file, content) in self.read_visible_files() {
             let parsed = content
@@ -231,12 +231,12 @@ pub(super) fn has_same_name(pod: &Pod, other: &Pod) -> bool {
 
 /// Whether a UID belongs to a static pod. Such a UID has only hexadecimal digits, whereas the UIDs
 /// from the API server contain dashes.
-pub fn is_static_uid(uid: &str) -> bool {
+pub(crate) fn is_static_uid(uid: &str) -> bool {
     uid.len() == 2 * UID_HASH_BYTES && uid.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Builds the mirror pod that represents a static pod in the API.
-pub fn mirror_of(pod: &Pod) -> Pod {
+pub(crate) fn mirror_of(pod: &Pod) -> Pod {
     let mut mirror = pod.clone();
     mirror.status = None;
     mirror.metadata.uid = None;

@@ -24,7 +24,7 @@ use crate::volume::Drivers;
 
 /// The inboxes of all pod workers on this node, and the parts of the agent that the workers share.
 #[derive(Default)]
-pub struct PodWorkers {
+pub(crate) struct PodWorkers {
     /// The inbox of each worker, by pod UID.
     pub(super) inboxes: Mutex<BTreeMap<String, Arc<Inbox>>>,
     /// Notified when a pod that has disk limits is added or changed.
@@ -47,7 +47,7 @@ impl PodWorkers {
 
     /// Tells the pod's worker that one of the pod's referenced objects, such as a ConfigMap, has
     /// changed.
-    pub fn objects_changed(&self, uid: &str) {
+    pub(crate) fn objects_changed(&self, uid: &str) {
         if let Some(inbox) = self.get(uid) {
             inbox.objects();
         }
@@ -61,7 +61,7 @@ impl PodWorkers {
     }
 
     /// Tells the pod's worker that the probe results of the container `id` have changed.
-    pub fn health(&self, uid: &str, id: &str, health: Health) {
+    pub(crate) fn health(&self, uid: &str, id: &str, health: Health) {
         if let Some(inbox) = self.get(uid) {
             inbox.health(id, health);
         }
@@ -108,7 +108,7 @@ impl PodWorkers {
     }
 
     /// Tells the pod's worker to stop the pod because of `disruption`, such as an eviction.
-    pub fn disrupt(&self, uid: &str, disruption: Disruption) {
+    pub(crate) fn disrupt(&self, uid: &str, disruption: Disruption) {
         if let Some(inbox) = self.get(uid) {
             inbox.disrupt(disruption);
         }
@@ -126,7 +126,7 @@ impl PodWorkers {
     /// Waits until all pods in `uids` have finished stopping for a shutdown of the machine. A pod
     /// has finished when none of its containers is running and its status is written to the API. If
     /// the API server is unavailable, the status is not needed.
-    pub async fn all_over(&self, uids: &[&str]) {
+    pub(crate) async fn all_over(&self, uids: &[&str]) {
         let inboxes = uids.iter().filter_map(|uid| self.get(uid));
         let receivers: Vec<_> = inboxes.map(|inbox| inbox.watch_shut_down()).collect();
         for mut shut_down_rx in receivers {
@@ -137,12 +137,12 @@ impl PodWorkers {
 
     /// Waits until a pod with limits on its disk usage is added to this node or is changed. These
     /// limits are `ephemeral-storage` and the `sizeLimit` of an `emptyDir`.
-    pub async fn limited_pod_changed(&self) {
+    pub(crate) async fn limited_pod_changed(&self) {
         self.disk_limited_pod_changed.notified().await;
     }
 
     /// Returns the newest known version of every pod that has a worker.
-    pub fn pods(&self) -> Vec<Arc<Pod>> {
+    pub(crate) fn pods(&self) -> Vec<Arc<Pod>> {
         self.inboxes.lock().values().filter_map(|inbox| inbox.latest_pod()).collect()
     }
 
@@ -200,12 +200,14 @@ impl PodWorkers {
     }
 
     /// Returns the number of pods that have a worker.
-    pub fn len(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn len(&self) -> usize {
         self.inboxes.lock().len()
     }
 
     /// Whether no pod has a worker.
-    pub fn is_empty(&self) -> bool {
+    #[cfg(test)]
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }

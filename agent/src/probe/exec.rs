@@ -11,7 +11,7 @@ use crate::runtime::{ExecOptions, Output, Runtime, RuntimeError, Session};
 const MAX_OUTPUT_BYTES: usize = 10 * 1024;
 
 /// Starts a command in the container `id`. Returns the exec session, which delivers the output.
-pub async fn begin(
+pub(crate) async fn begin(
     runtime: &dyn Runtime,
     id: &str,
     command: &[String],
@@ -27,7 +27,7 @@ pub async fn begin(
 
 /// Waits until a command that runs in a container has exited. Returns the command's exit code, and
 /// the first 10 KiB of its output.
-pub async fn ended(
+pub(crate) async fn ended(
     runtime: &dyn Runtime,
     mut session: Session,
 ) -> Result<(i64, String), RuntimeError> {

@@ -5,7 +5,7 @@
 
 /// The health of a running container, according to its probes and its `postStart` hook.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Health {
+pub(crate) struct Health {
     /// Whether the readiness probe considers the container ready. `None` if the container has no
     /// readiness probe.
     pub ready: Option<bool>,
@@ -19,7 +19,7 @@ pub struct Health {
 
 /// A request to the pod worker to kill a container, because a probe or hook has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KillRequest {
+pub(crate) struct KillRequest {
     /// The message that tells the user why the container is killed.
     pub message: String,
     /// The kind of failure. It decides whether and when the container restarts.
@@ -31,7 +31,7 @@ pub struct KillRequest {
 
 /// The reason why a container is killed although its pod keeps running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KillCause {
+pub(crate) enum KillCause {
     /// A startup or liveness probe has failed too often.
     FailedProbe,
     /// The `postStart` hook has failed.

@@ -26,7 +26,7 @@ pub(super) const MAX_BODY_BYTES: usize = 10 * 1024;
 
 /// An HTTP GET request that was built from the spec of a probe or lifecycle hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Request {
+pub(crate) struct Request {
     host: String,
     /// The IP address of the pod that the probe or hook belongs to.
     pod_ip: Option<IpAddr>,
@@ -39,7 +39,7 @@ pub struct Request {
 
 /// Why a request is sent. The purpose decides the `User-Agent` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     /// The request is a startup, liveness or readiness probe.
     Probe,
     /// The request is a `postStart` or `preStop` lifecycle hook.
@@ -57,7 +57,7 @@ impl Purpose {
 
 /// The HTTP response to a probe or lifecycle hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub(crate) struct Answer {
     /// The status code.
     pub status: u16,
     /// The start of the response body.
@@ -68,7 +68,7 @@ pub struct Answer {
 
 /// The reason why an `httpGet` action cannot be turned into a request.
 #[derive(Debug, thiserror::Error)]
-pub enum UnknownDestination {
+pub(crate) enum UnknownDestination {
     /// The action names no host, and the pod has no address.
     #[error("the pod has no IP address")]
     NoAddress,
@@ -121,7 +121,7 @@ impl Request {
     }
 
     /// Returns the request's destination as `HOST:PORT`.
-    pub fn authority(&self) -> String {
+    pub(crate) fn authority(&self) -> String {
         host_and_port(&self.host, self.port)
     }
 
@@ -146,7 +146,7 @@ impl Request {
 
     /// Builds the request for the `httpGet` action `get`. It is sent to the pod's IP address
     /// `host`, unless the action specifies another host.
-    pub fn of(
+    pub(crate) fn of(
         get: &HTTPGetAction,
         host: Option<IpAddr>,
         container: &Container,
@@ -175,7 +175,7 @@ impl Request {
 
     /// Returns a copy of the request that uses plain HTTP instead of TLS. The `Authorization`
     /// header is removed, so that no credentials are sent unencrypted.
-    pub fn in_plain(&self) -> Self {
+    pub(crate) fn in_plain(&self) -> Self {
         let mut plain = Self { tls: false, ..self.clone() };
         plain.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
         plain

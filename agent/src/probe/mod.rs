@@ -18,10 +18,10 @@
 
 mod check;
 mod events;
-pub mod exec;
+pub(crate) mod exec;
 mod grpc;
 mod health;
-pub mod http;
+pub(crate) mod http;
 mod scheduler;
 mod state;
 
@@ -37,7 +37,7 @@ use tokio_util::sync::CancellationToken;
 use crate::events::{About, Recorder};
 use crate::pause::PauseGate;
 use crate::runtime::Runtime;
-pub use health::{Health, KillCause, KillRequest};
+pub(crate) use health::{Health, KillCause, KillRequest};
 use scheduler::{Command, ProbeScheduler};
 
 /// The capacity of the probe scheduler's command queue. Senders wait while the queue is full.
@@ -64,7 +64,7 @@ impl ProbeKind {
 
 /// A running container that is to be probed, with everything that its probes need.
 #[derive(Clone)]
-pub struct Target {
+pub(crate) struct Target {
     /// The pod and the container that Kubernetes Events about these probes refer to.
     pub about: About,
     /// The container's spec, which defines the probes.
@@ -85,18 +85,18 @@ pub struct Target {
 
 /// A callback that is called whenever the health of a container changes. Its arguments are the
 /// pod's UID, the container's id and the new health.
-pub type Report = Arc<dyn Fn(&str, &str, Health) + Send + Sync>;
+pub(crate) type Report = Arc<dyn Fn(&str, &str, Health) + Send + Sync>;
 
 /// Pod workers use this handle to start and stop the probing of containers. It is cheap to clone.
 #[derive(Clone)]
-pub struct Probes {
+pub(crate) struct Probes {
     commands_tx: mpsc::Sender<Command>,
 }
 
 impl Probes {
     /// Returns a `Probes` value for starting and stopping probes, and a future that runs all
     /// probes. The caller must spawn that future.
-    pub fn new(
+    pub(crate) fn new(
         runtime: Arc<dyn Runtime>,
         recorder: Recorder,
         report: Report,
@@ -108,18 +108,18 @@ impl Probes {
     }
 
     /// Starts probing a container.
-    pub async fn watch(&self, target: Target) {
+    pub(crate) async fn watch(&self, target: Target) {
         self.send_command(Command::StartProbing(Box::new(target))).await;
     }
 
     /// Stops the startup and liveness probes of a container that is being stopped. The container's
     /// readiness probe continues.
-    pub async fn end(&self, id: &str) {
+    pub(crate) async fn end(&self, id: &str) {
         self.send_command(Command::KeepOnlyReadinessProbe(id.to_owned())).await;
     }
 
     /// Stops all probes of the container with this id.
-    pub async fn forget(&self, id: &str) {
+    pub(crate) async fn forget(&self, id: &str) {
         self.send_command(Command::StopProbing(id.to_owned())).await;
     }
 
@@ -131,7 +131,7 @@ impl Probes {
 
 /// Returns the health of a container before its first probe. `status` is the container's status in
 /// the API, which an earlier run of the agent may have written.
-pub fn initial_health(container: &Container, status: Option<&ContainerStatus>) -> Health {
+pub(crate) fn initial_health(container: &Container, status: Option<&ContainerStatus>) -> Health {
     let was_ready = status.is_some_and(|status| status.ready);
     let was_started = status.is_some_and(|status| status.started == Some(true));
     Health {

@@ -16,7 +16,7 @@ const CAP_SYS_RESOURCE: u32 = 24;
 
 /// Returns the process id (PID) of the Docker daemon, which listens on `socket`. Returns `None` if
 /// the PID cannot be found out.
-pub fn process(socket: &Path) -> Option<i32> {
+pub(crate) fn process(socket: &Path) -> Option<i32> {
     let stream = UnixStream::connect(socket).ok()?;
     let pid = getsockopt(&stream, PeerCredentials).ok()?.pid();
     (pid > 0).then_some(pid)
@@ -38,7 +38,7 @@ pub(super) fn dockerd_process(socket: &Path) -> Option<u32> {
 /// Returns the path of the agent's network namespace if Docker runs in a different network
 /// namespace. Pods with `hostNetwork` must then join the agent's namespace by this path. `engine`
 /// is Docker's process id.
-pub fn foreign_netns(engine: Option<i32>) -> Option<PathBuf> {
+pub(crate) fn foreign_netns(engine: Option<i32>) -> Option<PathBuf> {
     let inode = |path: String| std::fs::metadata(path).map(|meta| meta.ino()).ok();
     let agent_netns = inode("/proc/self/ns/net".into())?;
     let engine_netns = inode(format!("/proc/{}/ns/net", engine.unwrap_or(1)))?;
@@ -48,7 +48,7 @@ pub fn foreign_netns(engine: Option<i32>) -> Option<PathBuf> {
 
 /// Returns the lowest out-of-memory score that Docker may give a container. If Docker itself runs
 /// in a container, it often may not set a score below its own score.
-pub fn least_oom_score(engine: Option<i32>) -> i64 {
+pub(crate) fn least_oom_score(engine: Option<i32>) -> i64 {
     let proc_entry = engine.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
     let Ok(status) = std::fs::read_to_string(format!("/proc/{proc_entry}/status")) else {
         return 0;
@@ -62,7 +62,7 @@ pub fn least_oom_score(engine: Option<i32>) -> i64 {
 
 /// Returns whether Docker can enforce AppArmor profiles. Docker needs the kernel's AppArmor
 /// interface for this, which is not available inside a container.
-pub fn enforces_app_armor() -> bool {
+pub(crate) fn enforces_app_armor() -> bool {
     let switch = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled");
     switch.is_ok_and(|text| text.trim() == "Y")
         && Path::new("/sys/kernel/security/apparmor").exists()

@@ -5,14 +5,14 @@
 //! no part is left out.
 
 /// The registry that is used if an image name does not specify a registry.
-pub const DOCKER_HUB: &str = "docker.io";
+pub(crate) const DOCKER_HUB: &str = "docker.io";
 
 /// An older host name of Docker Hub that some image names still use.
 const OLD_DOCKER_HUB_HOST: &str = "index.docker.io";
 
 /// Returns the canonical form of an image name, which has a registry and either a tag or a digest.
 /// An image id is returned unchanged.
-pub fn canonical(name: &str) -> String {
+pub(crate) fn canonical(name: &str) -> String {
     if name.starts_with("sha256:") {
         return name.to_owned();
     }
@@ -39,12 +39,12 @@ pub fn familiar(name: &str) -> String {
 }
 
 /// Returns the registry of an image name. The default is Docker Hub.
-pub fn registry(name: &str) -> &str {
+pub(crate) fn registry(name: &str) -> &str {
     split_registry(name).0.unwrap_or(DOCKER_HUB)
 }
 
 /// Splits an image name that has no digest into its repository and its tag.
-pub fn split_tag(name: &str) -> (&str, Option<&str>) {
+pub(crate) fn split_tag(name: &str) -> (&str, Option<&str>) {
     match name.rsplit_once(':') {
         Some((repository, tag)) if !tag.contains('/') => (repository, Some(tag)),
         _ => (name, None),
@@ -53,7 +53,7 @@ pub fn split_tag(name: &str) -> (&str, Option<&str>) {
 
 /// Splits an image name into its registry, if it has one, and the rest. The part before the first
 /// slash is a registry if it contains a dot or a port, or is `localhost`.
-pub fn split_registry(name: &str) -> (Option<&str>, &str) {
+pub(crate) fn split_registry(name: &str) -> (Option<&str>, &str) {
     match name.split_once('/') {
         Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => {
             (Some(first), rest)

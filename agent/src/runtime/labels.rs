@@ -3,39 +3,39 @@
 use std::collections::{BTreeMap, HashMap};
 
 /// The label that identifies the Skiff installation on this machine. See [`crate::instance`].
-pub const INSTANCE: &str = "skiff.instance";
+pub(crate) const INSTANCE: &str = "skiff.instance";
 /// The node's name.
-pub const NODE: &str = "skiff.node";
+pub(crate) const NODE: &str = "skiff.node";
 /// The pod's namespace.
-pub const POD_NAMESPACE: &str = "skiff.pod.namespace";
+pub(crate) const POD_NAMESPACE: &str = "skiff.pod.namespace";
 /// The pod's name.
-pub const POD_NAME: &str = "skiff.pod.name";
+pub(crate) const POD_NAME: &str = "skiff.pod.name";
 /// The pod's UID.
-pub const POD_UID: &str = "skiff.pod.uid";
+pub(crate) const POD_UID: &str = "skiff.pod.uid";
 /// The container's name in the pod, or [`SANDBOX`].
 pub const CONTAINER: &str = "skiff.container";
 /// The label with the number of earlier containers that had this name in the pod.
-pub const ATTEMPT: &str = "skiff.attempt";
+pub(crate) const ATTEMPT: &str = "skiff.attempt";
 /// The label with the number of consecutive restarts. The count is reset once the container has run
 /// for ten minutes.
-pub const CRASHES: &str = "skiff.crashes";
+pub(crate) const CRASHES: &str = "skiff.crashes";
 /// The label that selects the delays between restarts. Its value is [`STEADY`], or empty for
 /// Kubernetes' usual back-off.
-pub const BACK_OFF: &str = "skiff.back-off";
+pub(crate) const BACK_OFF: &str = "skiff.back-off";
 /// The value of [`BACK_OFF`] for a container whose restart delay must not grow. It is used for a
 /// container that many other containers depend on, such as the mesh proxy.
-pub const STEADY: &str = "steady";
+pub(crate) const STEADY: &str = "steady";
 /// The label with the attempt number of the sandbox that the container joined.
-pub const SANDBOX_ATTEMPT: &str = "skiff.sandbox-attempt";
+pub(crate) const SANDBOX_ATTEMPT: &str = "skiff.sandbox-attempt";
 /// The label with a hash of the container's spec.
-pub const SPEC_HASH: &str = "skiff.spec-hash";
+pub(crate) const SPEC_HASH: &str = "skiff.spec-hash";
 
 /// The label on a container for which the agent has tried to put the image's `VOLUME`s on the pod's
 /// volumes. The containers of Skiff 0.1.6 and earlier lack this label.
 pub(crate) const VOLUMES_PLACED: &str = "skiff.volumes-placed";
 
 /// The label that lists, as JSON, the devices of all containers of the pod. See [`crate::devices`].
-pub const DEVICES: &str = "skiff.devices";
+pub(crate) const DEVICES: &str = "skiff.devices";
 
 /// Labels with this prefix are passed to the OCI runtime as annotations.
 pub(crate) const ANNOTATION_PREFIX: &str = "skiff.annotation.";
@@ -46,7 +46,7 @@ pub(crate) const SHIM_GROUP: &str = "skiff.annotation.io.containerd.runc.v2.grou
 
 /// The label with the image reference to show in the container's status. The reference is saved
 /// because the image's tags may change later.
-pub const IMAGE: &str = "skiff.image";
+pub(crate) const IMAGE: &str = "skiff.image";
 
 /// The label with the image that the container was created from. It helps to recognize a copy that
 /// a user made with `docker commit`.
@@ -57,7 +57,7 @@ pub(super) const CREATED_FROM: &str = "skiff.created-from";
 pub(crate) const STOP_TIMEOUT: &str = "skiff.stop-timeout";
 
 /// The label on a sandbox that contains the handler of the pod's RuntimeClass.
-pub const HANDLER: &str = "skiff.handler";
+pub(crate) const HANDLER: &str = "skiff.handler";
 
 /// The value of [`CONTAINER`] for the sandbox, which keeps a pod's namespaces alive. It cannot be
 /// confused with a real container name, because those never contain a slash.
@@ -98,7 +98,7 @@ pub fn of_node(instance: &str, node: &str) -> BTreeMap<String, String> {
 }
 
 /// Returns the labels that one container of a pod keeps across all its restarts.
-pub fn of_container(
+pub(crate) fn of_container(
     instance: &str,
     node: &str,
     namespace: &str,

@@ -12,7 +12,7 @@
 
 mod api_version;
 pub(crate) mod cgroups;
-pub mod daemon;
+pub(crate) mod daemon;
 pub mod docker;
 pub mod engine;
 pub mod image_name;
@@ -21,7 +21,7 @@ pub mod labels;
 pub(crate) mod lost;
 pub(crate) mod processes;
 pub mod program_image;
-pub mod sandbox_image;
+pub(crate) mod sandbox_image;
 pub mod shims;
 mod spec;
 mod stats;

@@ -20,20 +20,20 @@ pub(crate) const SECCOMP_OPTION: &str =
     concat!("seccomp=", include_str!("../../sandbox/seccomp.json"));
 
 /// The path of the `pause` binary inside the sandbox image.
-pub const PAUSE_PATH: &str = "/pause";
+pub(crate) const PAUSE_PATH: &str = "/pause";
 
 /// The start of the name of every sandbox image: its repository and a colon.
 const REPOSITORY: &str = "skiff/pause:";
 
 /// Returns the name of the sandbox image, including its tag.
-pub fn name() -> String {
+pub(crate) fn name() -> String {
     format!("{REPOSITORY}{}", &to_hex_string(&Sha256::digest(PAUSE))[..12])
 }
 
 /// Removes the unused sandbox and gateway images of this and earlier Skiff versions, and returns
 /// how many were removed. If another Skiff installation on this machine needs such an image, it
 /// loads the image again.
-pub async fn remove_unused(runtime: &dyn Runtime) -> Result<usize> {
+pub(crate) async fn remove_unused(runtime: &dyn Runtime) -> Result<usize> {
     let repositories = [REPOSITORY, super::program_image::REPOSITORY];
     remove_unused_images_by_name(runtime, |name| {
         repositories.iter().any(|repository| name.starts_with(repository))
@@ -63,7 +63,7 @@ pub(super) async fn remove_unused_images_by_name(
 }
 
 /// Loads the sandbox image unless it already exists, and returns its name.
-pub async fn ensure(runtime: &dyn Runtime) -> Result<String> {
+pub(crate) async fn ensure(runtime: &dyn Runtime) -> Result<String> {
     let name = name();
     if runtime.image(&name).await?.is_none() {
         let tar =
@@ -75,7 +75,7 @@ pub async fn ensure(runtime: &dyn Runtime) -> Result<String> {
 
 /// Builds a tar archive for `docker load` that contains an image with a single executable. Tests
 /// also use this function.
-pub fn image_tar(name: &str, program: &[u8]) -> std::io::Result<Bytes> {
+pub(crate) fn image_tar(name: &str, program: &[u8]) -> std::io::Result<Bytes> {
     let layer = {
         let mut layer = tar::Builder::new(Vec::new());
         append_file_to_tar(&mut layer, PAUSE_PATH.trim_start_matches('/'), 0o755, program)?;
@@ -117,7 +117,7 @@ pub(super) fn append_file_to_tar(
 
 /// Returns the machine's CPU architecture in the form that images and Node objects use, such as
 /// `amd64`.
-pub fn architecture() -> &'static str {
+pub(crate) fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

@@ -83,7 +83,7 @@ pub struct ContainerSpec {
 impl ContainerSpec {
     /// Selects the OCI runtime `handler`, and records it in a label. An empty `handler` keeps the
     /// default runtime.
-    pub fn with_handler(mut self, handler: &str) -> Self {
+    pub(crate) fn with_handler(mut self, handler: &str) -> Self {
         if !handler.is_empty() {
             self.labels.insert(labels::HANDLER.into(), handler.into());
             self.handler = Some(handler.into());

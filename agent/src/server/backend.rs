@@ -35,7 +35,7 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The errors that the node can report to the agent's HTTPS server.
 #[derive(Debug, thiserror::Error)]
-pub enum BackendError {
+pub(crate) enum BackendError {
     /// The requested pod, container or image does not exist.
     #[error("{0}")]
     NotFound(String),
@@ -55,7 +55,7 @@ pub enum BackendError {
 
 /// Selects one of the runs of a container that has been restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Run {
+pub(crate) enum Run {
     /// The newest run.
     Latest,
     /// The run before the newest one, as for `kubectl logs --previous`.
@@ -64,7 +64,7 @@ pub enum Run {
 
 /// The operations that the agent's HTTPS server needs from the node.
 #[async_trait]
-pub trait Backend: Send + Sync + 'static {
+pub(crate) trait Backend: Send + Sync + 'static {
     /// Returns the node's container runtime.
     fn runtime(&self) -> &dyn Runtime;
 
@@ -128,7 +128,7 @@ pub trait Backend: Send + Sync + 'static {
 
 /// The implementation of [`Backend`] for a real node. The agent's HTTPS server uses it to reach the
 /// node's containers. It finds containers in the runtime by their labels.
-pub struct NodeBackend {
+pub(crate) struct NodeBackend {
     runtime: Arc<dyn Runtime>,
     instance: String,
     node: String,

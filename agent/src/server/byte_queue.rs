@@ -35,7 +35,7 @@ pub(super) struct Sender<T> {
 
 /// The receiving half of a byte-limited queue.
 #[derive(Debug)]
-pub struct Receiver<T> {
+pub(crate) struct Receiver<T> {
     items: mpsc::UnboundedReceiver<(T, OwnedSemaphorePermit)>,
     free_bytes: Arc<Semaphore>,
 }
@@ -67,7 +67,7 @@ impl<T: PayloadSize> Sender<T> {
 impl<T> Receiver<T> {
     /// Waits for the next item. Returns `None` once the queue is empty and all senders have been
     /// dropped.
-    pub async fn recv(&mut self) -> Option<T> {
+    pub(crate) async fn recv(&mut self) -> Option<T> {
         self.items.recv().await.map(|(item, _)| item)
     }
 }

@@ -20,7 +20,7 @@ pub(super) async fn serve_configz(State(node): State<Arc<dyn Backend>>) -> Json<
 }
 
 /// Converts the agent's configuration into the JSON of a KubeletConfiguration.
-pub fn kubelet_configuration(config: &Config) -> Value {
+pub(crate) fn kubelet_configuration(config: &Config) -> Value {
     let thresholds = &config.thresholds;
     let graces: Map<String, Value> = (thresholds.soft_grace.iter())
         .map(|(signal, grace)| (signal.name().to_owned(), json!(format_go_duration(*grace))))

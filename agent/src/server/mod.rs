@@ -10,10 +10,10 @@
 //! `websocket` and [`spdy`] are the transports.
 
 mod anonymous;
-pub mod backend;
+pub(crate) mod backend;
 mod byte_queue;
 mod certificate;
-pub mod configz;
+pub(crate) mod configz;
 mod exec;
 mod exec_session;
 mod exec_spdy;
@@ -35,7 +35,7 @@ mod shared_volumes;
 mod sockets;
 pub mod spdy;
 mod system_logs;
-pub mod token_access;
+pub(crate) mod token_access;
 mod upgrade;
 mod usage;
 mod volume_transfer;
@@ -83,7 +83,7 @@ type SharedBackend = Arc<dyn Backend>;
 
 /// The configuration of the agent's HTTPS server.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// The cluster's CA certificate in PEM format. Client certificates are verified against it.
     pub ca_pem: String,
     /// The node name in the server's certificate.

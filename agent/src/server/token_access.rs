@@ -31,7 +31,7 @@ const MAX_CACHED_VERDICTS: usize = 256;
 
 /// The result of checking a bearer token with the API server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// The token's user may read the requested subresource of the node.
     Allowed,
     /// The token is valid, but its user may not read the requested subresource of the node.
@@ -42,7 +42,7 @@ pub enum Verdict {
 
 /// Checks whether a bearer token gives access to a subresource of this node.
 #[async_trait]
-pub trait Reviewer: Send + Sync + 'static {
+pub(crate) trait Reviewer: Send + Sync + 'static {
     /// Decides whether the user of `token` may read the node's `subresource`. An error means that
     /// the API server is unavailable.
     async fn review(&self, token: &str, subresource: &str) -> Result<Verdict, kube::Error>;
@@ -52,7 +52,7 @@ pub trait Reviewer: Send + Sync + 'static {
 type CacheKey = [u8; 32];
 
 /// A `Reviewer` that sends the reviews to the API server, using the node's own credentials.
-pub struct ApiReviewer {
+pub(crate) struct ApiReviewer {
     client: kube::Client,
     node: String,
     cache: Mutex<HashMap<CacheKey, (Instant, Verdict)>>,
@@ -61,7 +61,7 @@ pub struct ApiReviewer {
 impl ApiReviewer {
     /// Creates an `ApiReviewer` for the node called `node`. It asks the API server whether a bearer
     /// token may read that node's data. `client` must authenticate as that node.
-    pub fn new(client: kube::Client, node: &str) -> Self {
+    pub(crate) fn new(client: kube::Client, node: &str) -> Self {
         Self { client, node: node.to_owned(), cache: Mutex::default() }
     }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Skiff's drop-in file in logind's configuration directory.
-pub struct DropIn {
+pub(crate) struct DropIn {
     path: PathBuf,
     /// The path where early versions of Skiff wrote this file. That name does not work. The package
     /// `unattended-upgrades` installs a file with the same logind setting. Its name sorts later, so
@@ -19,7 +19,7 @@ pub struct DropIn {
 impl DropIn {
     /// Returns the drop-in file of the installation `instance` in `dir`. The name starts with `zz`,
     /// because the file that sorts last overrides the others.
-    pub fn new(dir: &Path, instance: &str) -> Self {
+    pub(crate) fn new(dir: &Path, instance: &str) -> Self {
         Self {
             path: dir.join(format!("zz-skiff-{instance}.conf")),
             old_path: dir.join(format!("99-skiff-{instance}.conf")),
@@ -27,13 +27,13 @@ impl DropIn {
     }
 
     /// Returns whether the drop-in file exists, under its current or its old name.
-    pub fn exists(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.path.exists() || self.old_path.exists()
     }
 
     /// Writes the drop-in file, so that logind allows a shutdown to be delayed by `delay`. Returns
     /// whether anything changed on disk.
-    pub fn write(&self, delay: Duration) -> io::Result<bool> {
+    pub(crate) fn write(&self, delay: Duration) -> io::Result<bool> {
         let text = format!(
             "# Made by Skiff for --shutdown-grace-period; `skiff down` removes it.\n\
              [Login]\nInhibitDelayMaxSec={}\n",
@@ -52,7 +52,7 @@ impl DropIn {
 
     /// Removes the drop-in file, and also its directory if that is then empty. Returns whether the
     /// file existed.
-    pub fn remove(&self) -> io::Result<bool> {
+    pub(crate) fn remove(&self) -> io::Result<bool> {
         let removed = [remove_file_if_exists(&self.old_path)?, remove_file_if_exists(&self.path)?];
         if removed == [false, false] {
             return Ok(false);

@@ -16,7 +16,7 @@ use crate::dbus::testing::TestDbusDaemon;
 const PATH: &str = "/org/freedesktop/login1";
 
 /// A private D-Bus on which the fake logind service runs.
-pub struct FakeLogind {
+pub(crate) struct FakeLogind {
     /// The address of the private D-Bus at which clients reach this fake logind.
     pub address: String,
     _daemon: TestDbusDaemon,
@@ -38,7 +38,7 @@ impl FakeLogind {
     /// Starts a fake logind, and creates the socket of its D-Bus in `dir`. At first it lets clients
     /// delay a shutdown by at most `delay`. When it is told to reload its settings, it reads a new
     /// maximum from the files in `conf_dir`.
-    pub async fn start(dir: &Path, conf_dir: &Path, delay: Duration) -> Self {
+    pub(crate) async fn start(dir: &Path, conf_dir: &Path, delay: Duration) -> Self {
         let daemon = TestDbusDaemon::start(dir);
         let address = daemon.address.clone();
         let conf_dir = conf_dir.to_owned();
@@ -54,21 +54,21 @@ impl FakeLogind {
     }
 
     /// Signals the start of a shutdown if `begins` is true, and otherwise its cancellation.
-    pub async fn prepare_for_shutdown(&self, begins: bool) {
+    pub(crate) async fn prepare_for_shutdown(&self, begins: bool) {
         self.state.lock().begun = begins;
         let emitter = SignalEmitter::new(&self.bus, PATH).unwrap();
         LogindManagerInterface::prepare_for_shutdown(&emitter, begins).await.unwrap();
     }
 
     /// Returns the number of locks that clients currently hold to delay a shutdown.
-    pub fn locks(&self) -> usize {
+    pub(crate) fn locks(&self) -> usize {
         let mut state = self.state.lock();
         state.locks.retain(|end| !is_closed(end));
         state.locks.len()
     }
 
     /// Waits until clients hold exactly `count` locks that delay a shutdown.
-    pub async fn until_locks(&self, count: usize) {
+    pub(crate) async fn until_locks(&self, count: usize) {
         let wait = async {
             while self.locks() != count {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -79,7 +79,7 @@ impl FakeLogind {
     }
 
     /// Returns the maximum time by which this fake logind currently lets clients delay a shutdown.
-    pub fn delay(&self) -> Duration {
+    pub(crate) fn delay(&self) -> Duration {
         self.state.lock().delay
     }
 }

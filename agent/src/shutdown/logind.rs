@@ -12,17 +12,17 @@ use zbus::{Connection, OwnedFd, OwnedVariant, Proxy};
 use crate::dbus;
 
 /// A connection to logind.
-pub struct Logind {
+pub(crate) struct Logind {
     bus: Connection,
     manager: Proxy<'static>,
 }
 
 /// Stream of shutdown signals.
-pub struct Notices(SignalStream<'static>);
+pub(crate) struct Notices(SignalStream<'static>);
 
 impl Logind {
     /// Connects to the bus at `address`, or to the system bus if `address` is `None`.
-    pub async fn connect(address: Option<&str>) -> anyhow::Result<Self> {
+    pub(crate) async fn connect(address: Option<&str>) -> anyhow::Result<Self> {
         let bus = dbus::connect(address).await?;
         let manager = Proxy::new(
             &bus,
@@ -35,13 +35,13 @@ impl Logind {
     }
 
     /// Returns the maximum time by which logind lets a lock delay a shutdown.
-    pub async fn longest_delay(&self) -> anyhow::Result<Duration> {
+    pub(crate) async fn longest_delay(&self) -> anyhow::Result<Duration> {
         let micros: u64 = self.read_property("InhibitDelayMaxUSec").await?;
         Ok(Duration::from_micros(micros))
     }
 
     /// Whether a shutdown has begun.
-    pub async fn is_shutting_down(&self) -> anyhow::Result<bool> {
+    pub(crate) async fn is_shutting_down(&self) -> anyhow::Result<bool> {
         self.read_property("PreparingForShutdown").await
     }
 
@@ -66,20 +66,20 @@ impl Logind {
     }
 
     /// Subscribes to shutdown signals.
-    pub async fn notices(&self) -> anyhow::Result<Notices> {
+    pub(crate) async fn notices(&self) -> anyhow::Result<Notices> {
         let signals = self.manager.receive_signal("PrepareForShutdown").await;
         Ok(Notices(signals.context("cannot subscribe to shutdown signals")?))
     }
 
     /// Takes a delay lock. Logind then delays a shutdown until the returned file descriptor is
     /// closed.
-    pub async fn delay_shutdowns(&self) -> anyhow::Result<OwnedFd> {
+    pub(crate) async fn delay_shutdowns(&self) -> anyhow::Result<OwnedFd> {
         let what = ("shutdown", "skiff", "Pods have to end in order", "delay");
         self.manager.call("Inhibit", &what).await.context("cannot delay shutdowns")
     }
 
     /// Makes logind reload its settings, by having systemd send it SIGHUP.
-    pub async fn reload(&self) -> anyhow::Result<()> {
+    pub(crate) async fn reload(&self) -> anyhow::Result<()> {
         let systemd = Proxy::new(
             &self.bus,
             "org.freedesktop.systemd1",
@@ -95,7 +95,7 @@ impl Logind {
 impl Notices {
     /// Waits for the next signal from logind. The value is true if a shutdown starts, and false if
     /// it is cancelled. Returns `None` if the bus is closed.
-    pub async fn next(&mut self) -> Option<anyhow::Result<bool>> {
+    pub(crate) async fn next(&mut self) -> Option<anyhow::Result<bool>> {
         let message = self.0.next().await?;
         Some(message.body().deserialize().context("logind sent an invalid signal"))
     }

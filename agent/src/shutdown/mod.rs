@@ -14,11 +14,11 @@
 //! - Restarting static pods that were stopped before a shutdown was cancelled. They restart at the
 //!   next start of the agent.
 
-pub mod drop_in;
+pub(crate) mod drop_in;
 #[cfg(test)]
-pub mod fake_logind;
-pub mod logind;
-pub mod plan;
+pub(crate) mod fake_logind;
+pub(crate) mod logind;
+pub(crate) mod plan;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ const RELOAD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const EVENT_REASON: &str = reasons::NODE_SHUTDOWN;
 
 /// Stops the pods of one node gracefully when its machine shuts down.
-pub struct Shutdown {
+pub(crate) struct Shutdown {
     node_name: String,
     periods: GracePeriods,
     drop_in: DropIn,
@@ -70,7 +70,7 @@ impl Shutdown {
     /// Creates the handler that stops the pods of `workers` when the machine shuts down. The
     /// handler publishes on the channel `begun_tx` whether a shutdown is in progress. It sends
     /// `true` when a shutdown starts, and `false` when the shutdown is cancelled.
-    pub fn new(
+    pub(crate) fn new(
         config: &Config,
         workers: Arc<PodWorkers>,
         recorder: Recorder,
@@ -95,7 +95,7 @@ impl Shutdown {
 
     /// Handles shutdowns of the machine until `cancel` fires. If logind is not available, this only
     /// reports a warning, and Docker stops the pods at a shutdown.
-    pub async fn run(self, cancel: CancellationToken) {
+    pub(crate) async fn run(self, cancel: CancellationToken) {
         let work = async {
             if self.periods.is_off() {
                 return self.remove_logind_settings().await;

@@ -10,7 +10,7 @@ use crate::config::grace_periods::GracePeriods;
 
 /// A group of pods that are stopped at the same time during a shutdown.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Turn<'a> {
+pub(crate) struct Turn<'a> {
     /// The longest grace period that each of the `pods` gets at a shutdown. If a pod's spec has a
     /// shorter grace period, the shorter period applies.
     pub grace: Duration,

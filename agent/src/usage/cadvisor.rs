@@ -32,7 +32,7 @@ struct MeasuredContainer {
 impl Meter {
     /// Measures the node and its containers, and returns the metrics page `/metrics/cadvisor` in
     /// Prometheus' text format. The disk usage is measured on the file system that contains `dir`.
-    pub async fn cadvisor(&self, dir: &Path) -> Result<String> {
+    pub(crate) async fn cadvisor(&self, dir: &Path) -> Result<String> {
         let mut running = self.runtime.running(&self.container_selector).await?;
         let pods = self.workers.pods();
         for container in &mut running {

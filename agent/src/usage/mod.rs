@@ -52,7 +52,7 @@ const MAX_READING_AGE: Duration = Duration::from_secs(60);
 const MAX_CONCURRENT_READS: usize = 8;
 
 /// Measures resource usage on one node.
-pub struct Meter {
+pub(crate) struct Meter {
     runtime: Arc<dyn Runtime>,
     container_selector: BTreeMap<String, String>,
     node: String,
@@ -68,7 +68,7 @@ pub struct Meter {
 
 /// The usage counters of the node and of all its containers at one point in time.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Reading {
+pub(crate) struct Reading {
     at: Timestamp,
     node: NodeUsage,
     /// The agent's own process.
@@ -128,7 +128,7 @@ enum Depth {
 impl Meter {
     /// Creates a `Meter`, which measures the resource usage of the node `node` and its containers.
     /// `instance` is the id of the Skiff installation.
-    pub fn new(runtime: Arc<dyn Runtime>, instance: &str, node: &str) -> Self {
+    pub(crate) fn new(runtime: Arc<dyn Runtime>, instance: &str, node: &str) -> Self {
         Self {
             runtime,
             container_selector: labels::of_node(instance, node),
@@ -249,7 +249,7 @@ impl Meter {
 
     /// Returns the content of `/stats/summary`. The node's disk usage is measured on the file
     /// system that contains `dir`.
-    pub async fn summary(&self, dir: &Path) -> Result<Value> {
+    pub(crate) async fn summary(&self, dir: &Path) -> Result<Value> {
         let (readings, storage_and_network) = tokio::join!(
             self.earlier_and_current_readings(Depth::Detailed),
             self.measure_storage_and_network()
@@ -300,7 +300,7 @@ impl Meter {
     }
 
     /// Returns the content of `/metrics/resource`.
-    pub async fn resources(&self) -> Result<String> {
+    pub(crate) async fn resources(&self) -> Result<String> {
         // If the runtime is down, the page still has the node's usage, and it reports the error.
         let reading = self.take_reading(Depth::Detailed).await;
         Ok(resource_metrics::render(&reading.unwrap_or_else(|_| Reading::without_containers())))

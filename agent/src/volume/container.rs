@@ -15,7 +15,7 @@ use crate::layout::lab_disk::LabDisk;
 use crate::runtime::{Mount, Propagation};
 
 /// Prepares the mounts of one container, and returns them in the order of the container's spec.
-pub async fn container_mounts(
+pub(crate) async fn container_mounts(
     container: &Container,
     volumes: &Volumes,
     env: &[(String, String)],

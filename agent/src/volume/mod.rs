@@ -34,18 +34,18 @@ mod lab_mounts;
 pub(crate) mod local;
 mod marks;
 mod mount_points;
-pub mod mounts;
+pub(crate) mod mounts;
 pub(crate) mod nfs;
 mod on_node;
 pub(crate) mod overfilled;
 mod ownership;
-pub mod payload;
-pub mod persistent;
+pub(crate) mod payload;
+pub(crate) mod persistent;
 mod record;
 #[cfg(test)]
 mod release_tests;
 pub(crate) mod rescue;
-pub mod shared;
+pub(crate) mod shared;
 mod subpath;
 pub(crate) mod transfer;
 
@@ -75,7 +75,7 @@ use crate::error::describe;
 use crate::runtime::Tar;
 
 pub(crate) use access::VolumesSetUpByDrivers;
-pub use container::container_mounts;
+pub(crate) use container::container_mounts;
 pub(crate) use container::{is_recursive_read_only, normalize_mount_path};
 pub(crate) use drivers::Drivers;
 pub(crate) use host_path::restore_host_paths;
@@ -123,7 +123,7 @@ impl VolumeError {
 
 /// Provides what a pod's volumes need from outside, such as API objects, tokens and images.
 #[async_trait]
-pub trait Lookup: Send + Sync {
+pub(crate) trait Lookup: Send + Sync {
     /// Reads a ConfigMap in the pod's namespace. Returns `Ok(None)` if the ConfigMap does not
     /// exist.
     async fn config_map(&self, name: &str) -> anyhow::Result<Option<Arc<ConfigMap>>>;
@@ -196,7 +196,7 @@ pub struct Prepared {
 /// The error for a container whose volume mounts cannot be prepared.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct NoMount {
+pub(crate) struct NoMount {
     /// The container's waiting reason: `CreateContainerConfigError`, or
     /// `CreateContainerError` for errors that the kubelet gets from its runtime.
     pub reason: &'static str,
@@ -464,7 +464,7 @@ pub(crate) async fn remove_volumes_of_finished_pod(pod_dir: &Path) -> std::io::R
 
 /// Removes a pod's directory and unmounts everything below it. If a driver has not torn down its
 /// volume yet, the volume is only unmounted, without a call to the driver.
-pub async fn remove(pod_dir: &Path) -> std::io::Result<()> {
+pub(crate) async fn remove(pod_dir: &Path) -> std::io::Result<()> {
     if has_volumes_to_tear_down(pod_dir) {
         mounts::detach_and_remove_tree(&pod_dir.join("subpaths")).await?;
         let layout = crate::layout::Layout::of(data_dir_of(pod_dir));

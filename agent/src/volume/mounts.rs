@@ -28,7 +28,7 @@ const MAX_STACKED_MOUNTS: usize = 16;
 /// Creates a directory with exactly this mode, unless the directory exists. Do not use this
 /// function on a network mount: all callers share one lock, so a hanging mount would block them
 /// all.
-pub fn ensure_dir(dir: &Path, mode: u32) -> io::Result<()> {
+pub(crate) fn ensure_dir(dir: &Path, mode: u32) -> io::Result<()> {
     ensure_dir_with_group(dir, mode, None)
 }
 

@@ -14,11 +14,11 @@ use super::Lookup;
 use crate::env::{Sources, field_value, resource_value};
 
 /// The files of a volume, by their path in the volume.
-pub type Files = BTreeMap<String, FileContent>;
+pub(crate) type Files = BTreeMap<String, FileContent>;
 
 /// The content, mode and owner of one file in a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FileContent {
+pub(crate) struct FileContent {
     /// The bytes that the file contains.
     pub content: Vec<u8>,
     /// The file's permission bits.
@@ -35,7 +35,7 @@ impl FileContent {
 
 /// The content of a volume that is made from API objects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Payload {
+pub(crate) struct Payload {
     /// The files that the volume must contain.
     pub files: Files,
     /// Whether the files contain secret data, and must therefore be kept in memory instead of on

@@ -67,13 +67,17 @@ impl UserPath {
 }
 
 /// Returns the directory that contains all provisioned volumes of the node.
-pub fn volumes_dir(data_dir: &Path) -> PathBuf {
+pub(crate) fn volumes_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("volumes")
 }
 
 /// Returns why the pod must not use the claim, or `None` if the pod may use it. The reason has the
 /// kubelet's wording. If `owned` is true, the pod must be the owner of the claim.
-pub fn refused_claim(claim: &PersistentVolumeClaim, pod: &Pod, owned: bool) -> Option<String> {
+pub(crate) fn refused_claim(
+    claim: &PersistentVolumeClaim,
+    pod: &Pod,
+    owned: bool,
+) -> Option<String> {
     let owners = claim.metadata.owner_references.iter().flatten();
     let mut controllers = owners.filter(|owner| owner.controller == Some(true));
     let is_owned_by_pod = controllers.any(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref());
@@ -95,7 +99,10 @@ pub fn refused_claim(claim: &PersistentVolumeClaim, pod: &Pod, owned: bool) -> O
 
 /// Checks that the volume is bound to the claim. The volume's `claimRef` must have the claim's UID.
 /// Returns an error message if it does not, and `None` otherwise.
-pub fn refused_volume(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<String> {
+pub(crate) fn refused_volume(
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+) -> Option<String> {
     let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let bound = reference.and_then(|reference| reference.uid.as_deref()).unwrap_or_default();
     let name = volume.metadata.name.as_deref().unwrap_or_default();
@@ -203,7 +210,7 @@ fn require_directory(path: &Path) -> io::Result<()> {
 /// Removes the directory of the volume `name` with its content. Succeeds if the volume does not
 /// exist. Fails with `InvalidInput` for an invalid name, and with `ResourceBusy` while something is
 /// mounted in the directory.
-pub async fn remove(name: &str, volumes_dir: &Path) -> io::Result<()> {
+pub(crate) async fn remove(name: &str, volumes_dir: &Path) -> io::Result<()> {
     let volume = StoredVolume::from_name(name, volumes_dir)?;
     run_blocking(move || volume.remove()).await
 }

@@ -127,7 +127,7 @@ fn cost_with_unknown_result_size(cost: Range) -> CallEstimate {
 }
 
 /// Estimates that a call costs 1, whatever its arguments are.
-pub fn unit(_: &[Operand]) -> CallEstimate {
+pub(crate) fn unit(_: &[Operand]) -> CallEstimate {
     cost_with_unknown_result_size(Range::exactly(1))
 }
 

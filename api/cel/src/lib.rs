@@ -46,7 +46,7 @@ mod value;
 
 pub use env::{CompileError, Env};
 pub use estimate::{
-    CallEstimate, Estimate, Operand, Range, authorization_check, named_format, selector, unit,
+    CallEstimate, Estimate, Operand, Range, authorization_check, named_format, selector,
 };
 pub use functions::{Body, Function, Overload, Sig, global, method};
 pub use pattern::{Pattern, PatternError};

@@ -99,7 +99,7 @@ impl Fault {
 
     /// Whether the error means that a limit was reached. The operators `||` and `&&` can ignore
     /// other errors in their operands, but never such an error.
-    pub fn is_limit(&self) -> bool {
+    pub(crate) fn is_limit(&self) -> bool {
         matches!(self, Fault::CostLimit | Fault::OutOfBudget)
     }
 }
@@ -172,7 +172,7 @@ impl Budget {
     }
 
     /// Subtracts `cost` from the remaining cost for the CEL expressions of one object or policy.
-    pub fn spend(&mut self, cost: u64) {
+    pub(crate) fn spend(&mut self, cost: u64) {
         self.cost_left = self.cost_left.saturating_sub(cost);
     }
 }

@@ -29,7 +29,7 @@ pub use behaviour::{Behaviour, Part};
 pub use error::DecodeError;
 pub use outline::Outline;
 pub use prepare::{InitialStatus, Rules};
-pub use resource::{ALL_VERBS, Legacy, Resource, ScalePaths, Subresource};
+pub use resource::{Legacy, Resource, ScalePaths, Subresource};
 pub use strict::{duplicate_field, duplicate_fields, field_problems, unknown_field};
 pub use typed::{Typed, ValidateUpdate};
 pub(crate) use typed::{Validate, schema_of};

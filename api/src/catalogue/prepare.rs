@@ -53,7 +53,7 @@ impl Rules {
     };
     /// The rules for creating and updating objects of a kind that has `metadata.generation`, but no
     /// `status` subresource.
-    pub const GENERATION: Rules = Rules { generation: true, ..Rules::PLAIN };
+    pub(crate) const GENERATION: Rules = Rules { generation: true, ..Rules::PLAIN };
     /// The rules for a kind that has a `status` subresource, but no `metadata.generation`.
     pub const STATUS: Rules =
         Rules { status: true, initial_status: InitialStatus::Absent, ..Rules::PLAIN };

@@ -10,7 +10,7 @@ use crate::field::FieldError;
 use crate::warnings::Warn;
 
 /// The verbs of a resource that supports all standard API operations.
-pub const ALL_VERBS: &[&str] =
+const ALL_VERBS: &[&str] =
     &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 
 /// One served resource: a kind in one group and version.

@@ -17,7 +17,7 @@ const APPROVAL_CONDITION: &str = "KubernetesAPIApprovalPolicyConformant";
 
 /// The annotation that shows whether the Kubernetes project has approved a CRD in one of the
 /// project's own API groups.
-pub const APPROVED: &str = "api-approved.kubernetes.io";
+pub(crate) const APPROVED: &str = "api-approved.kubernetes.io";
 
 /// The resource names and kind names that a CRD cannot get, because other kinds in the same API
 /// group already use them.
@@ -144,7 +144,7 @@ pub fn set(status: &mut Value, r#type: &str, state: &str, reason: &str, message:
 }
 
 /// Sets the condition `Terminating` on a CRD whose deletion has just been requested.
-pub fn terminate(definition: &mut Value, now: &str) {
+pub(crate) fn terminate(definition: &mut Value, now: &str) {
     let message =
         "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon";
     let status = definition.place(&["status"]);
@@ -173,7 +173,7 @@ fn names_to_json(names: &Names) -> Value {
 
 /// Whether an API group is reserved for the Kubernetes project: `k8s.io`, `kubernetes.io` and their
 /// subdomains.
-pub fn is_protected(group: &str) -> bool {
+pub(crate) fn is_protected(group: &str) -> bool {
     ["k8s.io", "kubernetes.io"]
         .iter()
         .any(|domain| group == *domain || group.ends_with(&format!(".{domain}")))

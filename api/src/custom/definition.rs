@@ -340,7 +340,7 @@ impl Definition {
     }
 
     /// Returns the `openAPIV3Schema` of a version as uncompiled JSON, or `None` if there is none.
-    pub fn raw_schema(&self, version: &str) -> Option<Value> {
+    pub(crate) fn raw_schema(&self, version: &str) -> Option<Value> {
         let schemas: Schemas = serde_json::from_slice((*self.source).as_ref()).ok()?;
         let matching =
             schemas.spec.versions.into_iter().find(|candidate| candidate.name == version)?;

@@ -40,7 +40,7 @@ pub use prune::prune;
 /// The type of a CRD condition. It is true when the API server serves the CRD's kind.
 pub const ESTABLISHED: &str = "Established";
 /// The type of a CRD condition. It is true when no other CRD uses any of the CRD's names.
-pub const NAMES_ACCEPTED: &str = "NamesAccepted";
+pub(crate) const NAMES_ACCEPTED: &str = "NamesAccepted";
 /// Type of the CRD condition that is true while the CRD is being deleted.
 pub const TERMINATING: &str = "Terminating";
 /// The finalizer that keeps a CRD until all of its custom resources have been deleted.

@@ -70,9 +70,9 @@ const RESOURCE_CHECK: &str = "kubernetes.authorization.ResourceCheck";
 const DECISION: &str = "kubernetes.authorization.Decision";
 
 /// Type of the variable `authorizer`.
-pub const TYPE: Type = Type::Opaque(AUTHORIZER);
+pub(crate) const TYPE: Type = Type::Opaque(AUTHORIZER);
 /// Type of the variable `authorizer.requestResource`.
-pub const RESOURCE_TYPE: Type = Type::Opaque(RESOURCE_CHECK);
+pub(crate) const RESOURCE_TYPE: Type = Type::Opaque(RESOURCE_CHECK);
 
 /// Wraps `authorizer` in a CEL value, which admission expressions read as the variable
 /// `authorizer`.
@@ -82,7 +82,7 @@ pub fn value<'a>(authorizer: &Rc<dyn Authorizer>) -> Value<'a> {
 }
 
 /// Returns the value of the CEL variable `authorizer.requestResource`.
-pub fn request_resource<'a>(authorizer: &Rc<dyn Authorizer>, access: Access) -> Value<'a> {
+pub(crate) fn request_resource<'a>(authorizer: &Rc<dyn Authorizer>, access: Access) -> Value<'a> {
     Value::opaque(AccessCheckBuilder {
         ty: RESOURCE_CHECK,
         authorizer: Rc::clone(authorizer),
@@ -97,7 +97,7 @@ const SELECTOR_OVERLOADS: &[Overload] =
         .costs(selector)];
 
 /// The CEL functions that build an authorization check and read its decision.
-pub const FUNCTIONS: &[Function] = &[
+pub(crate) const FUNCTIONS: &[Function] = &[
     Function {
         name: "path",
         overloads: &[method(&[Sig::Opaque(AUTHORIZER), Sig::Text], Sig::Opaque(PATH_CHECK))],

@@ -23,7 +23,7 @@ pub fn env() -> Env {
 /// The reason why an expression in an object is invalid. The message is worded so that it can be
 /// the `detail` of a field error.
 #[derive(Debug, thiserror::Error)]
-pub enum ExpressionError {
+pub(crate) enum ExpressionError {
     /// The expression has a syntax error or a type error.
     #[error("compilation failed: {0}")]
     Compile(CompileError),
@@ -48,7 +48,11 @@ fn one_of(names: &[String]) -> String {
 }
 
 /// Compiles an expression whose result must have one of the `wanted` types.
-pub fn compile(env: &Env, source: &str, wanted: &[Type]) -> Result<Program, ExpressionError> {
+pub(crate) fn compile(
+    env: &Env,
+    source: &str,
+    wanted: &[Type],
+) -> Result<Program, ExpressionError> {
     let program = env.compile(source).map_err(ExpressionError::Compile)?;
     let actual = program.ty().to_string();
     let wanted: Vec<String> = wanted.iter().map(Type::to_string).collect();
@@ -59,7 +63,7 @@ pub fn compile(env: &Env, source: &str, wanted: &[Type]) -> Result<Program, Expr
 }
 
 /// Returns the CEL environment for the selector of a DeviceClass, which has the variable `device`.
-pub fn device_env() -> Env {
+pub(crate) fn device_env() -> Env {
     let by_domain = |values: Type| Type::map(Type::Text, Type::map(Type::Text, values));
     let device = Type::Record(Arc::new(vec![
         ("driver".into(), Type::Text),

@@ -7,7 +7,7 @@ use super::{Element, FieldSet, Type};
 
 /// Returns the paths of all fields in `config`. A client sends this object in a server-side apply.
 /// That client's field manager becomes an owner of these fields.
-pub fn fields<'a>(config: &Value, object: impl Into<Type<'a>>) -> FieldSet {
+pub(crate) fn fields<'a>(config: &Value, object: impl Into<Type<'a>>) -> FieldSet {
     collect_fields(config, FieldGranularity::of_object(object.into()))
 }
 

@@ -26,7 +26,7 @@ const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 /// The type of request that wrote a field manager's fields: a server-side apply or any other write.
 /// The entries of `managedFields` are sorted in the order of these variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Operation {
+pub(crate) enum Operation {
     /// Server-side apply.
     Apply,
     /// Any write other than a server-side apply, such as a create, update or patch.

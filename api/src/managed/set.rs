@@ -169,7 +169,7 @@ impl FieldSet {
     }
 
     /// Returns the paths that are in both `self` and `other`.
-    pub fn intersection(&self, other: &Self) -> Self {
+    pub(crate) fn intersection(&self, other: &Self) -> Self {
         let children = self.children.iter().filter_map(|(element, child)| {
             Some((element.clone(), child.intersection(other.child(element)?)))
         });

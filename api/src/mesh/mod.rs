@@ -64,7 +64,7 @@ pub const RUNNING: &str = "skiff.dev/mesh-running";
 /// obtain it.
 pub const MASTER: &str = "spiffe://cluster.local/master";
 /// The SPIFFE trust domain of all identities in the mesh.
-pub const TRUST_DOMAIN: &str = "cluster.local";
+pub(crate) const TRUST_DOMAIN: &str = "cluster.local";
 /// The mesh proxies serve their health check on this port.
 pub const METRICS_PORT: u16 = 10265;
 /// The mesh proxies serve statistics, taps and shared rate limits on this port. The port requires

@@ -8,8 +8,9 @@ use std::path::{Component, Path};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::spec;
-pub use crate::kinds::core::pod::annotations::{
-    CONTAINER_APP_ARMOR_PREFIX, CONTAINER_SECCOMP_PREFIX, POD_SECCOMP,
+pub use crate::kinds::core::pod::annotations::POD_SECCOMP;
+pub(crate) use crate::kinds::core::pod::annotations::{
+    CONTAINER_APP_ARMOR_PREFIX, CONTAINER_SECCOMP_PREFIX,
 };
 
 /// The SELinux types that confine a container no further than the default type does. Manifests use

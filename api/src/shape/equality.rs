@@ -78,7 +78,7 @@ pub fn same(left: &Value, right: &Value, shape: Shape) -> bool {
 
 /// Returns `old` with its quantities spelled as in `new`. A quantity is rewritten only if it has
 /// the same value in both.
-pub fn spelled_like<'a>(old: &'a Value, new: &Value, shape: Shape) -> Cow<'a, Value> {
+pub(crate) fn spelled_like<'a>(old: &'a Value, new: &Value, shape: Shape) -> Cow<'a, Value> {
     let mut old = Cow::Borrowed(old);
     for (path, text) in find_equal_quantities_written_differently(&old, new, shape) {
         if let Some(value) = old.to_mut().pointer_mut(&path) {

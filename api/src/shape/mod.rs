@@ -24,9 +24,10 @@ use std::sync::{LazyLock, OnceLock};
 pub use canonical::{InvalidQuantity, canonicalize};
 pub use check::{InvalidTime, WrongType, unknown_fields, wrong_type};
 pub(crate) use check::{find_unknown_fields_and_check_timestamps, truncate_path};
-pub use equality::{equal, same, spelled_like};
+pub(crate) use equality::spelled_like;
+pub use equality::{equal, same};
 pub use full::{Full, Zero, left_out};
-pub use repair::repair;
+pub(crate) use repair::repair;
 
 /// The type of a JSON value in a built-in object, such as a string, a list or an object with known
 /// fields.

@@ -19,7 +19,7 @@ const ZERO_TIME: &str = "0001-01-01T00:00:00";
 ///   template.
 /// - A missing required time becomes Go's zero time, because typed clients reject `null`. Some Go
 ///   clients omit the time in conditions.
-pub fn repair(value: &mut Value, shape: Shape) -> bool {
+pub(crate) fn repair(value: &mut Value, shape: Shape) -> bool {
     match (shape, value) {
         (Shape::Struct(shape) | Shape::Open(shape), Value::Object(map)) => {
             let mut changed = false;

@@ -99,7 +99,7 @@ pub static SCALE: Printer = Printer {
 
 /// The printer that shows only the name and the age. It is used for kinds without columns of their
 /// own.
-pub static NAME_AND_AGE: Printer =
+pub(crate) static NAME_AND_AGE: Printer =
     Printer { columns: &[NAME, AGE], row: |object, now| vec![name(object), age(object, now)] };
 
 /// The printer that shows only the object's name and its creation time.

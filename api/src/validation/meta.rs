@@ -16,7 +16,7 @@ const ANNOTATIONS_MAX_BYTES: usize = 256 * 1024;
 
 /// The rules for the name and namespace of a kind's objects.
 #[derive(Clone, Copy)]
-pub struct MetaRules {
+pub(crate) struct MetaRules {
     /// Whether objects of this kind belong to a namespace.
     pub namespaced: bool,
     /// The function that checks the names of this kind's objects.
@@ -25,19 +25,19 @@ pub struct MetaRules {
 
 impl MetaRules {
     /// Returns the rules for a kind whose objects belong to a namespace.
-    pub const fn namespaced(name: NameRule) -> Self {
+    pub(crate) const fn namespaced(name: NameRule) -> Self {
         MetaRules { namespaced: true, name }
     }
 
     /// Returns the rules for a cluster-scoped kind, whose objects have no namespace.
-    pub const fn cluster(name: NameRule) -> Self {
+    pub(crate) const fn cluster(name: NameRule) -> Self {
         MetaRules { namespaced: false, name }
     }
 }
 
 /// Checks the metadata of a new object, and then calls `validate_kind` for the rules of the
 /// object's kind. Returns all errors.
-pub fn check_create(
+pub(crate) fn check_create(
     meta: &ObjectMeta,
     rules: MetaRules,
     validate_kind: impl FnOnce(&mut Errors),
@@ -50,7 +50,7 @@ pub fn check_create(
 
 /// Checks the change from the `old` to the `new` metadata of an object, and then calls
 /// `validate_kind` for the rules of the object's kind. Returns all errors.
-pub fn check_update(
+pub(crate) fn check_update(
     new: &ObjectMeta,
     old: &ObjectMeta,
     validate_kind: impl FnOnce(&mut Errors),
@@ -62,13 +62,13 @@ pub fn check_update(
 }
 
 /// Checks only the metadata of a new object. This is used for kinds that have no specific rules.
-pub fn generic_create(meta: &ObjectMeta, rules: MetaRules) -> Vec<FieldError> {
+pub(crate) fn generic_create(meta: &ObjectMeta, rules: MetaRules) -> Vec<FieldError> {
     check_create(meta, rules, |_| {})
 }
 
 /// Checks only the metadata of an updated object. This is used for kinds that have no specific
 /// rules.
-pub fn generic_update(new: &ObjectMeta, old: &ObjectMeta) -> Vec<FieldError> {
+pub(crate) fn generic_update(new: &ObjectMeta, old: &ObjectMeta) -> Vec<FieldError> {
     check_update(new, old, |_| {})
 }
 
@@ -132,7 +132,7 @@ fn validate_metadata_update(errors: &mut Errors, new: &ObjectMeta, old: &ObjectM
 
 /// Checks the labels and annotations of a pod template. The template's name is not checked, because
 /// it is not used.
-pub fn template_meta(errors: &mut Errors, meta: Option<&ObjectMeta>, path: &Path<'_>) {
+pub(crate) fn template_meta(errors: &mut Errors, meta: Option<&ObjectMeta>, path: &Path<'_>) {
     if let Some(meta) = meta {
         labels(errors, meta.labels.as_ref(), &path.child("labels"));
         validate_annotations(errors, meta.annotations.as_ref(), &path.child("annotations"));
@@ -171,7 +171,7 @@ pub fn labels(errors: &mut Errors, labels: Option<&BTreeMap<String, String>>, pa
 }
 
 /// Checks that a label key has the format `[prefix/]name`.
-pub fn label_key(errors: &mut Errors, key: &str, path: &Path<'_>) {
+pub(crate) fn label_key(errors: &mut Errors, key: &str, path: &Path<'_>) {
     errors.check_format(path, key, names::qualified_name);
 }
 
@@ -312,14 +312,18 @@ fn reject_new_finalizers(errors: &mut Errors, new: &ObjectMeta, old: &ObjectMeta
 }
 
 /// Whether a label selector has no requirements, and therefore matches every object.
-pub fn selector_is_empty(selector: &LabelSelector) -> bool {
+pub(crate) fn selector_is_empty(selector: &LabelSelector) -> bool {
     selector.match_labels.as_ref().is_none_or(BTreeMap::is_empty)
         && list(&selector.match_expressions).is_empty()
 }
 
 /// Checks the `matchLabels` and `matchExpressions` of a label selector. A missing selector is
 /// valid.
-pub fn label_selector(errors: &mut Errors, selector: Option<&LabelSelector>, path: &Path<'_>) {
+pub(crate) fn label_selector(
+    errors: &mut Errors,
+    selector: Option<&LabelSelector>,
+    path: &Path<'_>,
+) {
     let Some(selector) = selector else { return };
     labels(errors, selector.match_labels.as_ref(), &path.child("matchLabels"));
     let path = path.child("matchExpressions");
@@ -364,7 +368,10 @@ pub(crate) fn validate_set_based_operator(
 
 /// Whether `labels` satisfy all requirements of `selector`. A requirement with an invalid operator
 /// is never satisfied.
-pub fn selector_matches(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
+pub(crate) fn selector_matches(
+    selector: &LabelSelector,
+    labels: &BTreeMap<String, String>,
+) -> bool {
     let has_label = |(key, value): (&String, &String)| labels.get(key) == Some(value);
     let is_satisfied = |requirement: &LabelSelectorRequirement| {
         let value = labels.get(&requirement.key);

@@ -18,4 +18,4 @@ pub(crate) mod webhook;
 #[cfg(test)]
 mod tests;
 
-pub use self::meta::{MetaRules, generic_create, generic_update};
+pub(crate) use self::meta::{MetaRules, generic_create, generic_update};

@@ -7,7 +7,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// A function that checks the name of an object and returns the error messages.
-pub type NameRule = fn(name: &str, form: NameForm) -> Vec<String>;
+pub(crate) type NameRule = fn(name: &str, form: NameForm) -> Vec<String>;
 
 /// Whether a text is a complete name, or only the beginning of a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +22,7 @@ const LABEL_MAX_BYTES: usize = 63;
 const SUBDOMAIN_MAX_BYTES: usize = 253;
 
 /// Returns the error message for a value that is longer than `max` bytes.
-pub fn too_long(max: usize) -> String {
+pub(crate) fn too_long(max: usize) -> String {
     format!("must be no more than {max} bytes")
 }
 
@@ -100,7 +100,7 @@ pub fn dns1123_subdomain(value: &str) -> Vec<String> {
 
 /// Checks that `value` is an RFC 1035 DNS label, which must start with a letter. Returns the error
 /// messages.
-pub fn dns1035_label(value: &str) -> Vec<String> {
+pub(crate) fn dns1035_label(value: &str) -> Vec<String> {
     let mut messages = length_errors(value, LABEL_MAX_BYTES);
     if !matches_dns_label_pattern(value)
         || !value.starts_with(|first: char| first.is_ascii_lowercase())
@@ -117,7 +117,7 @@ pub fn dns1035_label(value: &str) -> Vec<String> {
 
 /// Checks that `value` is `*.` followed by a DNS subdomain, as in `*.example.com`. Returns the
 /// error messages.
-pub fn wildcard_subdomain(value: &str) -> Vec<String> {
+pub(crate) fn wildcard_subdomain(value: &str) -> Vec<String> {
     let mut messages = length_errors(value, SUBDOMAIN_MAX_BYTES);
     let subdomain = value.strip_prefix("*.");
     if !subdomain.is_some_and(|subdomain| subdomain.split('.').all(matches_dns_label_pattern)) {
@@ -179,7 +179,7 @@ pub fn qualified_name(value: &str) -> Vec<String> {
 
 /// Checks that `value` is a domain followed by a path, such as `example.com/team/controller`.
 /// Returns the error messages.
-pub fn domain_prefixed(value: &str) -> Vec<String> {
+pub(crate) fn domain_prefixed(value: &str) -> Vec<String> {
     match value.split_once('/') {
         Some((domain, path)) if !domain.is_empty() && !path.is_empty() => {
             let mut messages: Vec<String> = dns1123_subdomain(domain)
@@ -214,7 +214,7 @@ pub fn label_value(value: &str) -> Vec<String> {
 
 /// Checks a key of a ConfigMap or Secret, and returns the error messages. The key must be usable as
 /// a file name.
-pub fn config_key(value: &str) -> Vec<String> {
+pub(crate) fn config_key(value: &str) -> Vec<String> {
     let mut messages = length_errors(value, SUBDOMAIN_MAX_BYTES);
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     if value.is_empty() || !value.bytes().all(allowed) {
@@ -235,7 +235,7 @@ pub fn config_key(value: &str) -> Vec<String> {
 
 /// Checks that the name of an environment variable consists of printable ASCII characters other
 /// than `=`. Returns the error messages.
-pub fn env_var_name(value: &str) -> Vec<String> {
+pub(crate) fn env_var_name(value: &str) -> Vec<String> {
     if value.is_empty() {
         return vec!["environment variable name must not be empty".to_owned()];
     }
@@ -250,7 +250,7 @@ pub fn env_var_name(value: &str) -> Vec<String> {
 }
 
 /// Checks that `value` can be used as one segment of a URL path. Returns the error messages.
-pub fn path_segment(value: &str) -> Vec<String> {
+pub(crate) fn path_segment(value: &str) -> Vec<String> {
     match value {
         "." => return vec!["may not be '.'".to_owned()],
         ".." => return vec!["may not be '..'".to_owned()],
@@ -265,7 +265,7 @@ pub fn path_segment(value: &str) -> Vec<String> {
 
 /// Checks the name of a port, and returns the error messages. The name may have at most 15
 /// characters, and must contain a letter.
-pub fn port_name(value: &str) -> Vec<String> {
+pub(crate) fn port_name(value: &str) -> Vec<String> {
     let mut messages = length_errors(value, 15);
     if value.is_empty() || !value.bytes().all(|byte| is_lowercase_or_digit(byte) || byte == b'-') {
         messages.push(
@@ -311,7 +311,7 @@ pub fn ip(value: &str) -> Vec<String> {
 
 /// Checks that `value` is an IP address with a prefix length, such as `10.0.0.0/8`. Returns the
 /// error messages.
-pub fn cidr(value: &str) -> Vec<String> {
+pub(crate) fn cidr(value: &str) -> Vec<String> {
     if parse_cidr(value).is_some() {
         return Vec::new();
     }
@@ -320,7 +320,7 @@ pub fn cidr(value: &str) -> Vec<String> {
 
 /// Parses a CIDR into its network address and prefix length. The host bits of the address are set
 /// to zero. Returns `None` if the CIDR is malformed.
-pub fn parse_cidr(value: &str) -> Option<(IpAddr, u8)> {
+pub(crate) fn parse_cidr(value: &str) -> Option<(IpAddr, u8)> {
     let (address, length) = value.split_once('/')?;
     if length.starts_with('+') || (length.len() > 1 && length.starts_with('0')) {
         return None;
@@ -349,7 +349,7 @@ pub(crate) fn has_at_most_one_per_ip_family(addresses: &[impl AsRef<str>]) -> bo
 }
 
 /// Checks that `value` is a percentage such as `25%`. Returns the error messages.
-pub fn percent(value: &str) -> Vec<String> {
+pub(crate) fn percent(value: &str) -> Vec<String> {
     let digits = value.strip_suffix('%').unwrap_or_default();
     if !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return Vec::new();
@@ -362,7 +362,7 @@ pub fn percent(value: &str) -> Vec<String> {
 }
 
 /// Checks the name of an HTTP header, and returns the error messages.
-pub fn http_header_name(value: &str) -> Vec<String> {
+pub(crate) fn http_header_name(value: &str) -> Vec<String> {
     if !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
         return Vec::new();
     }
@@ -384,13 +384,13 @@ fn mask_trailing_dash(name: &str, form: NameForm) -> std::borrow::Cow<'_, str> {
 
 /// Checks that an object's name is a DNS subdomain, as most kinds require. Returns the error
 /// messages.
-pub fn subdomain_name(name: &str, form: NameForm) -> Vec<String> {
+pub(crate) fn subdomain_name(name: &str, form: NameForm) -> Vec<String> {
     dns1123_subdomain(&mask_trailing_dash(name, form))
 }
 
 /// Checks that an object's name is a DNS label, as Namespaces and some other kinds require. Returns
 /// the error messages.
-pub fn label_name(name: &str, form: NameForm) -> Vec<String> {
+pub(crate) fn label_name(name: &str, form: NameForm) -> Vec<String> {
     dns1123_label(&mask_trailing_dash(name, form))
 }
 
@@ -402,7 +402,7 @@ pub fn service_name(name: &str, form: NameForm) -> Vec<String> {
 
 /// Checks only that an object's name can be used in a URL path, which is the rule for RBAC objects.
 /// Returns the error messages.
-pub fn path_segment_name(name: &str, _form: NameForm) -> Vec<String> {
+pub(crate) fn path_segment_name(name: &str, _form: NameForm) -> Vec<String> {
     path_segment(name)
 }
 

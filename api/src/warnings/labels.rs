@@ -63,12 +63,12 @@ pub(super) fn check_node_selector_terms(warnings: &mut Warnings, path: &str, lis
 }
 
 /// Warns about deprecated node labels in a RuntimeClass's node selector.
-pub fn runtime_class(class: &Value, warnings: &mut Warnings) {
+pub(crate) fn runtime_class(class: &Value, warnings: &mut Warnings) {
     check_label_map(warnings, "scheduling.nodeSelector", &class["scheduling"]["nodeSelector"]);
 }
 
 /// Warns about deprecated node labels in a StorageClass's `allowedTopologies`.
-pub fn storage_class(class: &Value, warnings: &mut Warnings) {
+pub(crate) fn storage_class(class: &Value, warnings: &mut Warnings) {
     for (topology_path, topology) in
         items_with_paths(&class["allowedTopologies"], "allowedTopologies")
     {
@@ -84,7 +84,7 @@ pub fn storage_class(class: &Value, warnings: &mut Warnings) {
 }
 
 /// Warns about deprecated node labels in a CSIStorageCapacity's `nodeTopology`.
-pub fn csi_storage_capacity(capacity: &Value, warnings: &mut Warnings) {
+pub(crate) fn csi_storage_capacity(capacity: &Value, warnings: &mut Warnings) {
     let topology = &capacity["nodeTopology"];
     check_match_expressions(
         warnings,

@@ -25,15 +25,18 @@ use crate::catalogue::Resource;
 use crate::quantity::Quantity;
 
 pub(crate) use self::definition::warn_about_unknown_crd_formats;
-pub use self::labels::{csi_storage_capacity, node, runtime_class, storage_class};
-pub use self::network::{
-    api_service, endpoint_slice, endpoints, ingress, network_policy, service, service_account,
+pub use self::labels::node;
+pub(crate) use self::labels::{csi_storage_capacity, runtime_class, storage_class};
+pub use self::network::{api_service, service};
+pub(crate) use self::network::{
+    endpoint_slice, endpoints, ingress, network_policy, service_account,
 };
 pub use self::pod::pod;
 pub(crate) use self::quota::warn_if_quota_requests_exceed_limits;
 pub(crate) use self::storage::csi_driver;
-pub use self::storage::{persistent_volume, persistent_volume_claim};
-pub use self::workload::{cron_job, job, template, workload};
+pub(crate) use self::storage::{persistent_volume, persistent_volume_claim};
+pub(crate) use self::workload::{cron_job, workload};
+pub use self::workload::{job, template};
 pub(crate) use self::workload::{stateful_set, warn_about_daemon_set};
 
 /// Maximum number of warnings in a response.

@@ -56,7 +56,7 @@ pub fn service(service: &Value, warnings: &mut Warnings) {
 
 /// Warns about non-canonical IP addresses in an Endpoints object, unless a controller manages the
 /// object.
-pub fn endpoints(endpoints: &Value, warnings: &mut Warnings) {
+pub(crate) fn endpoints(endpoints: &Value, warnings: &mut Warnings) {
     if !text(&endpoints["metadata"]["labels"]["endpoints.kubernetes.io/managed-by"]).is_empty() {
         return;
     }
@@ -77,7 +77,7 @@ pub fn endpoints(endpoints: &Value, warnings: &mut Warnings) {
 
 /// Warns about the deprecated address type `FQDN` and about non-canonical IP addresses in an
 /// EndpointSlice. Addresses are not checked if a built-in controller manages the slice.
-pub fn endpoint_slice(slice: &Value, warnings: &mut Warnings) {
+pub(crate) fn endpoint_slice(slice: &Value, warnings: &mut Warnings) {
     let labels = &slice["metadata"]["labels"];
     let managed_by = text(&labels["endpointslice.kubernetes.io/managed-by"]);
     if slice["addressType"] == "FQDN" {
@@ -97,7 +97,7 @@ pub fn endpoint_slice(slice: &Value, warnings: &mut Warnings) {
 
 /// Warns if an Ingress selects its class with the deprecated annotation instead of
 /// `spec.ingressClassName`.
-pub fn ingress(ingress: &Value, warnings: &mut Warnings) {
+pub(crate) fn ingress(ingress: &Value, warnings: &mut Warnings) {
     const CLASS: &str = "kubernetes.io/ingress.class";
     if has_annotation(ingress, CLASS) && ingress["spec"].get("ingressClassName").is_none() {
         warnings.add(format!(
@@ -107,7 +107,7 @@ pub fn ingress(ingress: &Value, warnings: &mut Warnings) {
 }
 
 /// Warns about ambiguous and non-canonical CIDRs in a NetworkPolicy.
-pub fn network_policy(policy: &Value, warnings: &mut Warnings) {
+pub(crate) fn network_policy(policy: &Value, warnings: &mut Warnings) {
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for (rule_path, rule) in
             items_with_paths(&policy["spec"][direction], &format!("spec.{direction}"))
@@ -136,7 +136,7 @@ pub fn network_policy(policy: &Value, warnings: &mut Warnings) {
 
 /// Warns if a ServiceAccount has the deprecated annotation
 /// `kubernetes.io/enforce-mountable-secrets`.
-pub fn service_account(account: &Value, warnings: &mut Warnings) {
+pub(crate) fn service_account(account: &Value, warnings: &mut Warnings) {
     let deprecated = [(
         "kubernetes.io/enforce-mountable-secrets",
         "deprecated in v1.32+; prefer separate namespaces to isolate access to mounted secrets",

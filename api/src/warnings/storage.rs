@@ -39,7 +39,7 @@ pub(super) fn check_volume_plugin(warnings: &mut Warnings, path: &str, volume: &
 
 /// Warns about deprecated annotations, settings, node labels and volume plug-ins in a
 /// PersistentVolume.
-pub fn persistent_volume(volume: &Value, warnings: &mut Warnings) {
+pub(crate) fn persistent_volume(volume: &Value, warnings: &mut Warnings) {
     let mount_options = (
         crate::mount_options::ANNOTATION,
         r#"deprecated since v1.31; use "mountOptions" attribute instead"#,
@@ -64,7 +64,7 @@ pub fn persistent_volume(volume: &Value, warnings: &mut Warnings) {
 
 /// Warns about the deprecated storage class annotation and about fractional byte sizes in a
 /// PersistentVolumeClaim.
-pub fn persistent_volume_claim(claim: &Value, warnings: &mut Warnings) {
+pub(crate) fn persistent_volume_claim(claim: &Value, warnings: &mut Warnings) {
     warnings.check_deprecated_annotations("", claim, &[STORAGE_CLASS_ANNOTATION]);
     check_claim_spec(warnings, "spec", &claim["spec"]);
 }

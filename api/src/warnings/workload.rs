@@ -15,7 +15,7 @@ const HIGH_PARALLELISM: i64 = 10_000;
 
 /// Warns about problems in the name and in `spec.template` of a workload, such as a Deployment. The
 /// name is checked because it becomes part of the pods' names.
-pub fn workload(object: &Value, warnings: &mut Warnings) {
+pub(crate) fn workload(object: &Value, warnings: &mut Warnings) {
     check_name_is_dns_label(warnings, object);
     check_pod_or_template(warnings, "spec.template.", &object["spec"]["template"]);
 }
@@ -54,7 +54,7 @@ pub fn job(object: &Value, warnings: &mut Warnings) {
 }
 
 /// Warns about problems in a CronJob's name and Job template.
-pub fn cron_job(object: &Value, warnings: &mut Warnings) {
+pub(crate) fn cron_job(object: &Value, warnings: &mut Warnings) {
     check_name_is_dns_label(warnings, object);
     check_job_spec(warnings, "spec.jobTemplate.spec", &object["spec"]["jobTemplate"]["spec"]);
 }

@@ -14,5 +14,5 @@ pub mod recovery;
 mod restored;
 pub(crate) mod revocations;
 pub mod scheduled_backups;
-pub mod scheduling;
+pub(crate) mod scheduling;
 pub(crate) mod slow_motion;

@@ -30,9 +30,9 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A future that yields the scheduler's explanation for a pod, or `None` if the scheduler has
 /// stopped.
-pub type Answer = Pin<Box<dyn Future<Output = Option<Explanation>> + Send>>;
+pub(crate) type Answer = Pin<Box<dyn Future<Output = Option<Explanation>> + Send>>;
 /// A function that asks a scheduler to explain its decision about a pod.
-pub type Explain = Arc<dyn Fn(Pod) -> Answer + Send + Sync>;
+pub(crate) type Explain = Arc<dyn Fn(Pod) -> Answer + Send + Sync>;
 
 /// What a master does with a request for an explanation if the master runs no scheduler.
 #[derive(Clone, Copy, PartialEq, Eq)]

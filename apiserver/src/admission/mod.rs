@@ -52,7 +52,7 @@ use crate::request::user::UserInfo;
 use crate::stored::Objects;
 
 pub(crate) use plugins::node_restriction::check_pod_belongs_to_node;
-pub use recorder::Recorder;
+pub(crate) use recorder::Recorder;
 use reinvocation::MutatingAdmissionState;
 
 /// The plug-ins in the order in which they run.
@@ -112,7 +112,7 @@ trait Plugin: Sync {
 
 /// The operation that a request performs on an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
+pub(crate) enum Operation {
     /// The request creates a new object.
     Create,
     /// The request changes an object with PUT or PATCH.
@@ -137,7 +137,7 @@ impl Operation {
 
 /// An API request as the admission plug-ins see it, together with read access to the cluster's
 /// objects and permissions.
-pub struct Attributes<'a> {
+pub(crate) struct Attributes<'a> {
     /// The request's resource, subresource, namespace and object name. The group and version are
     /// those of the stored kind. If the server generates the object's name, this field already
     /// contains the generated name.
@@ -277,7 +277,7 @@ impl Attributes<'_> {
 const SERVICE_ACCOUNT_WAIT: Duration = Duration::from_millis(1000);
 
 /// The admission chain, which runs the plug-ins, admission policies and webhooks for each request.
-pub struct Chain {
+pub(crate) struct Chain {
     pub(crate) objects: Objects,
     pub(crate) policy_cache: Arc<PolicyCache>,
     /// Locks that make creations run one at a time in a namespace that has a ResourceQuota. The
@@ -340,7 +340,7 @@ impl Chain {
     ///
     /// Returns `true` if a policy or a webhook has changed the object. The caller must then restore
     /// the fields that clients are not allowed to set.
-    pub async fn mutate(
+    pub(crate) async fn mutate(
         &self,
         request: &Attributes<'_>,
         object: &mut Value,
@@ -377,7 +377,11 @@ impl Chain {
 
     /// Lets every plug-in, policy and webhook check the final object and reject the request. For a
     /// deletion, `object` is the stored object, and the mutating webhooks are called here too.
-    pub async fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
+    pub(crate) async fn validate(
+        &self,
+        request: &Attributes<'_>,
+        object: &Value,
+    ) -> Result<(), ApiError> {
         plugins::rbac_escalation::wait_for_newest_roles(request).await?;
         self.check(request, object)?;
         if self.mode == ServerMode::Standalone && request.creates("", "resourcequotas") {
@@ -399,7 +403,7 @@ impl Chain {
 
     /// Lets every plug-in check the object and reject the request. Policies and webhooks do not
     /// run.
-    pub fn check(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
+    pub(crate) fn check(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
         self.enabled_plugins().try_for_each(|plugin| plugin.validate(request, object))
     }
 
@@ -412,7 +416,7 @@ impl Chain {
     /// store. Examples are a Binding, a TokenReview and the options of `kubectl exec`.
     ///
     /// Returns the object with the changes that the policies and webhooks have made.
-    pub async fn review(
+    pub(crate) async fn review(
         &self,
         request: &Attributes<'_>,
         mut object: Value,

@@ -13,7 +13,7 @@ const MAX_WARNING_BYTES: usize = 1 << 20;
 /// Records warnings for the client and annotations for the audit log. All code that handles a
 /// request shares one recorder.
 #[derive(Debug, Default)]
-pub struct Recorder(Mutex<WarningsAndAuditAnnotations>);
+pub(crate) struct Recorder(Mutex<WarningsAndAuditAnnotations>);
 
 #[derive(Debug, Default)]
 struct WarningsAndAuditAnnotations {
@@ -29,7 +29,7 @@ struct WarningsAndAuditAnnotations {
 impl Recorder {
     /// Adds a warning for the client. Duplicates are dropped, because a write that conflicts with
     /// another write is retried and passes through admission again.
-    pub fn warn(&self, warning: impl Into<String>) {
+    pub(crate) fn warn(&self, warning: impl Into<String>) {
         let warning = warning.into();
         let mut records = self.0.lock();
         let has_room =
@@ -41,7 +41,7 @@ impl Recorder {
     }
 
     /// Adds an annotation to the request's audit event.
-    pub fn annotate(&self, key: &str, value: impl Into<String>) {
+    pub(crate) fn annotate(&self, key: &str, value: impl Into<String>) {
         self.0.lock().annotations.insert(key.to_owned(), value.into());
     }
 
@@ -60,12 +60,12 @@ impl Recorder {
     }
 
     /// Returns the warnings that have been recorded so far.
-    pub fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<String> {
         self.0.lock().warnings.clone()
     }
 
     /// Returns the audit annotations that have been recorded so far.
-    pub fn annotations(&self) -> BTreeMap<String, String> {
+    pub(crate) fn annotations(&self) -> BTreeMap<String, String> {
         self.0.lock().annotations.clone()
     }
 

@@ -28,7 +28,7 @@ struct Permission {
 
 /// Returns the user that the request's headers impersonate, or `user` if there are no impersonation
 /// headers. Fails if `user` lacks a necessary permission.
-pub async fn impersonate(
+pub(crate) async fn impersonate(
     authorizer: &Authorizer,
     user: UserInfo,
     headers: &HeaderMap,

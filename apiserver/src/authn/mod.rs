@@ -12,12 +12,12 @@
 //! Unlike in Kubernetes, the user of a client certificate has no UID and no `credential-id`.
 
 pub mod bootstrap_token;
-pub mod impersonation;
+pub(crate) mod impersonation;
 mod origin;
 pub mod secret_token;
 mod service_account;
-pub mod token_request;
-pub mod token_review;
+pub(crate) mod token_request;
+pub(crate) mod token_review;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub(crate) use service_account::service_account_user;
 /// The identity that a client has shown with its TLS certificate. It is determined once for each
 /// connection.
 #[derive(Debug, Clone, Default)]
-pub enum Peer {
+pub(crate) enum Peer {
     /// The client has presented no TLS certificate, so its identity is not known from the
     /// connection. It may still send a token.
     #[default]
@@ -53,7 +53,7 @@ pub enum Peer {
 
 impl Peer {
     /// Identifies the client from the certificate chain that it presented in the TLS handshake.
-    pub fn new(verifier: &ClientVerifier, chain: Option<&[CertificateDer<'_>]>) -> Self {
+    pub(crate) fn new(verifier: &ClientVerifier, chain: Option<&[CertificateDer<'_>]>) -> Self {
         let Some(chain) = chain.filter(|chain| !chain.is_empty()) else { return Self::Unknown };
         match Self::from_certificate_chain(verifier, chain) {
             Ok(peer) => peer,
@@ -84,7 +84,7 @@ impl Peer {
 }
 
 /// Authenticates requests.
-pub struct Authenticator {
+pub(crate) struct Authenticator {
     objects: Objects,
     pub(crate) pki: Arc<Pki>,
     issuer: String,
@@ -95,7 +95,7 @@ pub struct Authenticator {
 impl Authenticator {
     /// Creates an authenticator that verifies tokens with the keys in `pki`, and checks them
     /// against the stored `objects`.
-    pub fn new(objects: Objects, pki: Arc<Pki>, cluster_domain: &str) -> Self {
+    pub(crate) fn new(objects: Objects, pki: Arc<Pki>, cluster_domain: &str) -> Self {
         let issuer = format!("https://kubernetes.default.svc.{cluster_domain}");
         Self {
             objects,
@@ -108,13 +108,17 @@ impl Authenticator {
 
     /// Returns the issuer of ServiceAccount tokens. The same URL is the audience of tokens that are
     /// meant for the API server.
-    pub fn issuer(&self) -> &str {
+    pub(crate) fn issuer(&self) -> &str {
         &self.issuer
     }
 
     /// Returns the user who sent a request, from the request's headers and the connection's client
     /// certificate in `peer`. Impersonation is applied later; see [`impersonation`].
-    pub fn authenticate(&self, headers: &HeaderMap, peer: &Peer) -> Result<UserInfo, ApiError> {
+    pub(crate) fn authenticate(
+        &self,
+        headers: &HeaderMap,
+        peer: &Peer,
+    ) -> Result<UserInfo, ApiError> {
         self.authenticate_at_time(headers, peer, skiff_util::clock::now())
     }
 
@@ -229,7 +233,7 @@ impl Authenticator {
 
     /// Returns the OpenID discovery document, which is served at
     /// `/.well-known/openid-configuration`.
-    pub fn openid_configuration(&self) -> serde_json::Value {
+    pub(crate) fn openid_configuration(&self) -> serde_json::Value {
         serde_json::json!({
             "issuer": self.issuer,
             "jwks_uri": format!("{}/openid/v1/jwks", self.issuer),
@@ -241,7 +245,7 @@ impl Authenticator {
 
     /// Returns the public keys that verify ServiceAccount tokens, as the JSON Web Key Set that is
     /// served at `/openid/v1/jwks`.
-    pub fn jwks(&self) -> serde_json::Value {
+    pub(crate) fn jwks(&self) -> serde_json::Value {
         self.pki.service_account().jwks()
     }
 }

@@ -34,7 +34,7 @@ struct BoundObject {
 
 impl Authenticator {
     /// Issues a token for a ServiceAccount. Returns the TokenRequest with the token in its status.
-    pub fn request_token(
+    pub(crate) fn request_token(
         &self,
         namespace: &str,
         name: &str,

@@ -25,7 +25,7 @@ impl Authenticator {
 
     /// Checks the token in a TokenReview, and returns the review with the result in its status. An
     /// invalid token is reported in the status, and is not an error.
-    pub fn review_token(&self, mut review: Value) -> Value {
+    pub(crate) fn review_token(&self, mut review: Value) -> Value {
         let mut audiences: Vec<&str> =
             items(&review["spec"]["audiences"]).iter().filter_map(Value::as_str).collect();
         if audiences.is_empty() {
@@ -46,13 +46,13 @@ impl Authenticator {
 }
 
 /// Returns the SelfSubjectReview with a description of `user` in its status.
-pub fn review_self(user: &UserInfo, mut review: Value) -> Value {
+pub(crate) fn review_self(user: &UserInfo, mut review: Value) -> Value {
     review.put(&["status"], json!({ "userInfo": user_value(user) }));
     review
 }
 
 /// Converts a user to the JSON form of the type `UserInfo` in `authentication.k8s.io/v1`.
-pub fn user_value(user: &UserInfo) -> Value {
+pub(crate) fn user_value(user: &UserInfo) -> Value {
     let mut value = json!({ "username": user.name, "groups": user.groups });
     if !user.uid.is_empty() {
         value.put(&["uid"], json!(user.uid));

@@ -24,7 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Waits until aggregation has nothing left to write. Every aggregated ClusterRole then has the
 /// rules of the roles that it selects. Stops waiting after `limit`.
-pub async fn settled(policy_cache: &PolicyCache, limit: Duration) {
+pub(crate) async fn settled(policy_cache: &PolicyCache, limit: Duration) {
     let mut changes = policy_cache.role_changes();
     let up_to_date = async {
         loop {

@@ -25,7 +25,7 @@ type RuleIndexes = Vec<usize>;
 
 /// Returns the permissions in the rules `requested` that the rules `owned` do not cover. The result
 /// is empty if all permissions are covered.
-pub fn uncovered(owned: &[Rule], requested: &[Rule]) -> Vec<Rule> {
+pub(crate) fn uncovered(owned: &[Rule], requested: &[Rule]) -> Vec<Rule> {
     let index = OwnedRulesIndex::new(owned);
     requested.iter().flat_map(|rule| index.missing_permissions_for_rule(rule)).collect()
 }

@@ -12,15 +12,15 @@
 //! The authorizers read objects as Rust types; see the module `typed`. An object that cannot be
 //! decoded grants nothing.
 
-pub mod aggregation;
-pub mod bootstrap;
-pub mod coverage;
+pub(crate) mod aggregation;
+pub(crate) mod bootstrap;
+pub(crate) mod coverage;
 pub(crate) mod gateway;
 pub(crate) mod grant;
 pub mod node;
 pub mod policy_cache;
-pub mod rbac;
-pub mod review;
+pub(crate) mod rbac;
+pub(crate) mod review;
 pub(crate) mod typed;
 
 use std::{sync::Arc, time::Duration};
@@ -124,26 +124,26 @@ pub enum Decision {
 
 /// Authorizes requests. Cheap to clone.
 #[derive(Clone)]
-pub struct Authorizer {
+pub(crate) struct Authorizer {
     policy_cache: Arc<PolicyCache>,
 }
 
 impl Authorizer {
     /// Creates an authorizer. It uses the RBAC roles, bindings and pod data in `policy_cache` to
     /// decide whether requests are allowed.
-    pub fn new(policy_cache: Arc<PolicyCache>) -> Self {
+    pub(crate) fn new(policy_cache: Arc<PolicyCache>) -> Self {
         Self { policy_cache }
     }
 
     /// Returns the cache that this authorizer uses to decide whether requests are allowed. It
     /// contains the RBAC roles and bindings, and the objects that pods refer to.
-    pub fn policy_cache(&self) -> &Arc<PolicyCache> {
+    pub(crate) fn policy_cache(&self) -> &Arc<PolicyCache> {
         &self.policy_cache
     }
 
     /// Decides whether an access is allowed. If the cache denies the access but is stale, waits for
     /// the cache and decides again.
-    pub async fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
+    pub(crate) async fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
         match self.policy_cache.decide(attributes) {
             Decision::Deny(reason) if !self.policy_cache.is_current() => {
                 self.policy_cache.catch_up(CATCH_UP_TIMEOUT).await;
@@ -168,7 +168,7 @@ impl Authorizer {
     }
 
     /// Returns the error 403 Forbidden unless the access is allowed.
-    pub async fn require(&self, attributes: &Attributes<'_>) -> Result<(), ApiError> {
+    pub(crate) async fn require(&self, attributes: &Attributes<'_>) -> Result<(), ApiError> {
         match self.authorize(attributes).await {
             Decision::Allow(_) => Ok(()),
             Decision::Deny(reason) => Err(attributes.forbidden(&reason)),

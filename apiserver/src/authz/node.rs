@@ -54,7 +54,7 @@ struct PodReferences {
 
 /// Records which objects the pods on each node refer to. A node may read these objects.
 #[derive(Debug, Default)]
-pub struct NodeGraph {
+pub(crate) struct NodeGraph {
     pods: HashMap<(String, String), PodReferences>,
     /// Counts how many pods on a node refer to an object. The key is the node and the object.
     reference_counts: HashMap<(String, ObjectKey), usize>,
@@ -83,7 +83,13 @@ impl NodeGraph {
     /// Updates the record of the objects that each node may read. Call it after a pod, a
     /// PersistentVolumeClaim or a PersistentVolume has changed. `object` is `None` if the object
     /// was deleted. An object that cannot be decoded counts as deleted.
-    pub fn apply(&mut self, resource: &str, namespace: &str, name: &str, object: Option<&Value>) {
+    pub(crate) fn apply(
+        &mut self,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+        object: Option<&Value>,
+    ) {
         match resource {
             "pods" => {
                 let pod: Option<Pod> =
@@ -200,7 +206,7 @@ impl NodeGraph {
 }
 
 /// Decides whether the Node authorizer allows `node` the given access.
-pub fn decide(graph: &NodeGraph, node: &str, access: &Attributes<'_>) -> Decision {
+pub(crate) fn decide(graph: &NodeGraph, node: &str, access: &Attributes<'_>) -> Decision {
     if !access.resource_request {
         return Decision::Deny(String::new());
     }

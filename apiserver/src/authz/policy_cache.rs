@@ -259,7 +259,7 @@ impl PolicyCache {
     }
 
     /// Returns a receiver that is notified whenever a ClusterRole has changed.
-    pub fn role_changes(&self) -> watch::Receiver<Revision> {
+    pub(crate) fn role_changes(&self) -> watch::Receiver<Revision> {
         self.roles_changed.subscribe()
     }
 }

@@ -15,7 +15,7 @@ use super::{Attributes, typed};
 use crate::request::user::UserInfo;
 
 /// API group of roles and bindings.
-pub const GROUP: &str = "rbac.authorization.k8s.io";
+pub(crate) const GROUP: &str = "rbac.authorization.k8s.io";
 
 /// One rule of a Role or ClusterRole. Kubernetes calls this type `PolicyRule`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -245,7 +245,7 @@ impl Policy {
 
     /// Returns all rules that apply to a user in `namespace`. If `namespace` is empty, returns only
     /// the rules that apply in the whole cluster.
-    pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<Rule> {
+    pub(crate) fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<Rule> {
         let mut all = Vec::new();
         self.for_each_role_binding_of_user(user, namespace, &mut |_, _, rules| {
             all.extend_from_slice(rules);
@@ -255,7 +255,7 @@ impl Policy {
     }
 
     /// Returns the namespaces that have a RoleBinding for the user or for one of the user's groups.
-    pub fn namespaces_with_bindings(&self, user: &UserInfo) -> BTreeSet<String> {
+    pub(crate) fn namespaces_with_bindings(&self, user: &UserInfo) -> BTreeSet<String> {
         let names_user = |subject: &RoleBindingSubject| match subject {
             RoleBindingSubject::User(name) => *name == user.name,
             RoleBindingSubject::Group(name) => user.in_group(name),
@@ -282,7 +282,7 @@ impl Policy {
 
     /// Returns the name and the desired rules of each aggregated ClusterRole that is out of date.
     /// The desired rules are the rules of all roles that it selects, without duplicates.
-    pub fn plan_aggregation(&self) -> Vec<(String, Vec<Rule>)> {
+    pub(crate) fn plan_aggregation(&self) -> Vec<(String, Vec<Rule>)> {
         let mut names: Vec<&String> = self.cluster_roles.keys().collect();
         names.sort();
         let mut plan = Vec::new();

@@ -25,7 +25,11 @@ const NAMESPACES_ANNOTATION: &str = "skiff.dev/namespaces";
 impl Authorizer {
     /// Handles a SelfSubjectAccessReview, which checks whether the requesting user is allowed an
     /// access.
-    pub async fn review_self(&self, user: &UserInfo, review: Value) -> Result<Value, ApiError> {
+    pub(crate) async fn review_self(
+        &self,
+        user: &UserInfo,
+        review: Value,
+    ) -> Result<Value, ApiError> {
         // The spec has the same fields as in a SubjectAccessReview, except for the user.
         let spec: SubjectAccessReviewSpec = decode_spec(&review)?;
         self.review_access(user, spec, review).await
@@ -33,7 +37,7 @@ impl Authorizer {
 
     /// Handles a SubjectAccessReview, which checks whether the user in the review's spec is allowed
     /// an access.
-    pub async fn review_subject(&self, review: Value) -> Result<Value, ApiError> {
+    pub(crate) async fn review_subject(&self, review: Value) -> Result<Value, ApiError> {
         let spec: SubjectAccessReviewSpec = decode_spec(&review)?;
         let name = spec.user.as_deref().unwrap_or_default();
         let groups: Vec<&str> = spec.groups.iter().flatten().map(String::as_str).collect();
@@ -46,7 +50,11 @@ impl Authorizer {
 
     /// Handles a LocalSubjectAccessReview, which checks whether the user in the review's spec is
     /// allowed an access in `namespace`.
-    pub async fn review_local(&self, namespace: &str, review: Value) -> Result<Value, ApiError> {
+    pub(crate) async fn review_local(
+        &self,
+        namespace: &str,
+        review: Value,
+    ) -> Result<Value, ApiError> {
         let spec: SubjectAccessReviewSpec = decode_spec(&review)?;
         let reviewed_namespace = spec.resource_attributes.and_then(|resource| resource.namespace);
         if reviewed_namespace.as_deref() != Some(namespace) {
@@ -106,7 +114,7 @@ impl Authorizer {
     }
 
     /// Handles a SelfSubjectRulesReview, which lists the permissions of `user` in a namespace.
-    pub async fn review_rules(
+    pub(crate) async fn review_rules(
         &self,
         user: &UserInfo,
         mut review: Value,

@@ -32,7 +32,7 @@ use crate::request::negotiate::{Form, Output};
 use crate::request::response::json_response;
 
 /// The Kubernetes version whose API is served.
-pub const KUBERNETES_VERSION: &str = "v1.35.0";
+pub(crate) const KUBERNETES_VERSION: &str = "v1.35.0";
 
 pub(crate) struct Discovery {
     kinds: Arc<KindRegistry>,

@@ -79,7 +79,7 @@ impl Stamp {
 
     /// Whether the masters `self` and `other` belong to the same cluster and the same Raft group.
     /// If so, they have the same data.
-    pub fn shares_store_with(&self, other: &Self) -> bool {
+    pub(crate) fn shares_store_with(&self, other: &Self) -> bool {
         self.cluster == other.cluster && self.group == other.group
     }
 

@@ -1,5 +1,5 @@
 //! Health checks, metrics and the audit log of the API server.
 
-pub mod audit;
+pub(crate) mod audit;
 pub(crate) mod health;
 pub(crate) mod metrics;

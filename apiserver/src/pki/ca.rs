@@ -50,7 +50,7 @@ const SHORT_BACKDATE: Duration = Duration::from_secs(5 * 60);
 const SHORT_LIVED: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Validity of the certificates that the server issues to itself.
-pub const LEAF_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
+pub(crate) const LEAF_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Extended key usage of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -274,7 +274,7 @@ impl CertificateAuthority {
     ///
     /// A certificate is kept if it meets four conditions. This CA issued it, it has the `desired`
     /// contents, it is already valid, and at least a third of its validity is left.
-    pub fn renewal_reason(
+    pub(crate) fn renewal_reason(
         &self,
         certificate_pem: &str,
         desired: &Leaf,

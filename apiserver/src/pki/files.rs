@@ -23,7 +23,7 @@ pub fn read(path: &Path) -> Result<Option<String>, PkiError> {
 }
 
 /// Reads a file. Returns `None` if the file does not exist.
-pub fn read_bytes(path: &Path) -> Result<Option<Vec<u8>>, PkiError> {
+pub(crate) fn read_bytes(path: &Path) -> Result<Option<Vec<u8>>, PkiError> {
     unless_missing(path, fs::read(path))
 }
 

@@ -12,7 +12,7 @@ use super::{CertificateAuthority, Leaf, PkiError, ca};
 
 /// The common name in the client certificate that the API server presents to aggregated API
 /// servers. They accept no other name.
-pub const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
+pub(crate) const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
 
 /// Derives the front-proxy CA from the cluster's CA. It has the same validity period as the newest
 /// certificate of the cluster's CA.

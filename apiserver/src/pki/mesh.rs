@@ -49,7 +49,7 @@ pub(crate) fn issue_spiffe_certificate(
 impl Pki {
     /// Returns a TLS client configuration for connections to the admin ports of the mesh proxies.
     /// Its client certificate is valid for one day.
-    pub fn mesh_client_config(&self) -> Result<Arc<ClientConfig>, PkiError> {
+    pub(crate) fn mesh_client_config(&self) -> Result<Arc<ClientConfig>, PkiError> {
         let authority = derive_mesh_ca(self.ca())?;
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate_pem = issue_spiffe_certificate(

@@ -23,15 +23,15 @@ pub mod ca;
 mod derived;
 pub(crate) mod encryption_key;
 pub mod files;
-pub mod front_proxy;
+pub(crate) mod front_proxy;
 pub mod kubeconfig;
 pub mod merge;
 pub(crate) mod mesh;
 mod new_keys;
 pub mod revocation;
 mod sec1;
-pub mod service_account;
-pub mod signer;
+pub(crate) mod service_account;
+pub(crate) mod signer;
 pub mod tls;
 
 use std::{
@@ -232,7 +232,7 @@ impl Pki {
     }
 
     /// The API server's client certificate for aggregated API servers.
-    pub fn front_proxy(&self) -> &Arc<CurrentCertificate> {
+    pub(crate) fn front_proxy(&self) -> &Arc<CurrentCertificate> {
         &self.front_proxy
     }
 
@@ -249,7 +249,7 @@ impl Pki {
     }
 
     /// TLS configuration for connections to agents, with mutual authentication.
-    pub fn agent_client_config(&self) -> Result<Arc<rustls::ClientConfig>, PkiError> {
+    pub(crate) fn agent_client_config(&self) -> Result<Arc<rustls::ClientConfig>, PkiError> {
         tls::client_config(&self.ca, Arc::clone(&self.agent_client), b"http/1.1")
     }
 
@@ -262,7 +262,7 @@ impl Pki {
 
     /// Creates a client for the API of another master at `address`. The client authenticates as the
     /// user [`PEER_USER`].
-    pub fn master_client(&self, address: SocketAddr) -> Result<kube::Client, RemoteError> {
+    pub(crate) fn master_client(&self, address: SocketAddr) -> Result<kube::Client, RemoteError> {
         let server = http::Uri::builder().scheme("https").authority(address.to_string());
         let server = server.path_and_query("/").build().unwrap_or_default();
         let certificate = Credentials::Certificate(self.peer.clone());
@@ -324,7 +324,7 @@ impl Pki {
 
     /// Renews each of the server's leaf certificates that needs a renewal, and uses the new
     /// certificates for later TLS handshakes.
-    pub fn ensure_leaves(&self, now: Timestamp) -> Result<(), PkiError> {
+    pub(crate) fn ensure_leaves(&self, now: Timestamp) -> Result<(), PkiError> {
         let dir = dir(&self.config.data_dir);
         let addresses = self.addresses.lock();
         let serving = ensure_serving_certificate(
@@ -353,7 +353,7 @@ impl Pki {
 
     /// Regularly renews the certificates and the admin kubeconfig, until `cancel` is cancelled.
     /// `server` is the API server's address, which is written into the kubeconfig.
-    pub async fn keep_fresh(&self, server: SocketAddr, cancel: CancellationToken) {
+    pub(crate) async fn keep_fresh(&self, server: SocketAddr, cancel: CancellationToken) {
         loop {
             let timer = skiff_util::clock::WallTimer::start();
             let now = skiff_util::clock::now();
@@ -496,7 +496,7 @@ fn peer_certificate_spec() -> Leaf {
 pub const PEER_USER: &str = "system:skiff:peer";
 
 /// The API server connects to agents with this user name. Agents accept no other user.
-pub const AGENT_CLIENT_USER: &str = "kube-apiserver-kubelet-client";
+pub(crate) const AGENT_CLIENT_USER: &str = "kube-apiserver-kubelet-client";
 
 /// Returns the machine's host name in lower case. Returns `None` if the name cannot be read, or is
 /// not allowed as a DNS name in a certificate.

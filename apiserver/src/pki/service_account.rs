@@ -95,7 +95,7 @@ impl ServiceAccountKey {
 
     /// Returns the public key as a JSON Web Key Set, which the server publishes at
     /// `/openid/v1/jwks`.
-    pub fn jwks(&self) -> Value {
+    pub(crate) fn jwks(&self) -> Value {
         // The public key is an uncompressed curve point: the byte 0x04, followed by the coordinates
         // x and y with 32 bytes each.
         let (x, y) = self.key.public_key().as_ref()[1..].split_at(32);

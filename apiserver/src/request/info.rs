@@ -142,7 +142,7 @@ impl RequestInfo {
     }
 
     /// Returns `GROUP/VERSION`, or only the version for the core group.
-    pub fn group_version(&self) -> String {
+    pub(crate) fn group_version(&self) -> String {
         if self.api_group.is_empty() {
             self.api_version.clone()
         } else {
@@ -152,7 +152,7 @@ impl RequestInfo {
 }
 
 /// Returns the decoded value of the first query parameter named `key`.
-pub fn param(query: &str, key: &str) -> Option<String> {
+pub(crate) fn param(query: &str, key: &str) -> Option<String> {
     form_urlencoded::parse(query.as_bytes()).find(|(k, _)| k == key).map(|(_, v)| v.into_owned())
 }
 

@@ -6,7 +6,7 @@ use crate::error::ApiError;
 
 /// The format of a response, as negotiated from the request's `Accept` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Output {
+pub(crate) struct Output {
     /// The form in which objects are shown, such as whole objects or a Table.
     pub form: Form,
     /// The encoding of the response body: JSON or YAML.
@@ -15,7 +15,7 @@ pub struct Output {
 
 /// The form in which a response shows objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub(crate) enum Form {
     /// The complete object, or the list of complete objects.
     Object,
     /// A Table with the columns that `kubectl get` prints. The value is the version of
@@ -33,7 +33,7 @@ pub enum Form {
 
 /// The encoding of a response body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Encoding {
+pub(crate) enum Encoding {
     /// JSON, with the media type `application/json`.
     Json,
     /// YAML, with the media type `application/yaml`.
@@ -41,16 +41,16 @@ pub enum Encoding {
 }
 
 /// The server can encode responses in these media types.
-pub const OFFERED: &[&str] = &["application/json", "application/yaml"];
+pub(crate) const OFFERED: &[&str] = &["application/json", "application/yaml"];
 
 impl Output {
     /// The format of a response if the client does not ask for another format: complete objects,
     /// encoded as JSON.
-    pub const JSON: Self = Self { form: Form::Object, encoding: Encoding::Json };
+    pub(crate) const JSON: Self = Self { form: Form::Object, encoding: Encoding::Json };
 
     /// Chooses the response format from the `Accept` header. As in Kubernetes, the first supported
     /// entry is used. Without that header, the format is JSON.
-    pub fn negotiate(headers: &HeaderMap) -> Result<Self, ApiError> {
+    pub(crate) fn negotiate(headers: &HeaderMap) -> Result<Self, ApiError> {
         let Some(accept) = headers.get(header::ACCEPT) else { return Ok(Self::JSON) };
         let accept = accept.to_str().unwrap_or_default();
         if accept.trim().is_empty() {
@@ -105,7 +105,7 @@ fn parse_accept_entry(text: &str) -> Option<Output> {
 }
 
 /// Whether the client accepts gzip.
-pub fn accepts_gzip(headers: &HeaderMap) -> bool {
+pub(crate) fn accepts_gzip(headers: &HeaderMap) -> bool {
     headers.get_all(header::ACCEPT_ENCODING).iter().any(|value| {
         value.to_str().is_ok_and(|text| {
             text.split(',').any(|coding| {

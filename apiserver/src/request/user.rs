@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 
 /// The group of superusers, who may do everything regardless of RBAC. Its members can therefore
 /// repair a broken RBAC policy.
-pub const MASTERS: &str = "system:masters";
+pub(crate) const MASTERS: &str = "system:masters";
 /// The group to which all nodes belong.
-pub const NODES: &str = "system:nodes";
+pub(crate) const NODES: &str = "system:nodes";
 /// The group of all clients that authenticate with a bootstrap token.
-pub const BOOTSTRAPPERS: &str = "system:bootstrappers";
+pub(crate) const BOOTSTRAPPERS: &str = "system:bootstrappers";
 /// The group of clients whose join token allows them to join as a master.
-pub const JOINING_MASTERS: &str = "system:bootstrappers:skiff-masters";
+pub(crate) const JOINING_MASTERS: &str = "system:bootstrappers:skiff-masters";
 /// The group of all authenticated users.
-pub const AUTHENTICATED: &str = "system:authenticated";
+pub(crate) const AUTHENTICATED: &str = "system:authenticated";
 /// The group of clients that send no credentials.
-pub const UNAUTHENTICATED: &str = "system:unauthenticated";
+pub(crate) const UNAUTHENTICATED: &str = "system:unauthenticated";
 /// The user name of clients that send no credentials.
-pub const ANONYMOUS: &str = "system:anonymous";
+pub(crate) const ANONYMOUS: &str = "system:anonymous";
 /// The controllers make their requests with this user name.
 pub(crate) const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
 

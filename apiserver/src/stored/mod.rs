@@ -36,7 +36,7 @@ pub(crate) type OwnNode = Arc<std::sync::OnceLock<String>>;
 /// Reads objects directly from this master's copy of the store, without catching up with the other
 /// masters. Cloning is cheap.
 #[derive(Clone)]
-pub struct Objects {
+pub(crate) struct Objects {
     store: Store,
     parsed: Arc<[CacheSlot]>,
     pub(crate) own_node: OwnNode,
@@ -45,19 +45,19 @@ pub struct Objects {
 
 impl Objects {
     /// Creates a reader for the objects in `store`.
-    pub fn new(store: Store) -> Self {
+    pub(crate) fn new(store: Store) -> Self {
         let parsed = (0..CACHE_SLOTS).map(|_| CacheSlot::default()).collect();
         Self { store, parsed, own_node: OwnNode::default(), node_ranges: Arc::default() }
     }
 
     /// Returns the store that the objects are read from.
-    pub fn store(&self) -> &Store {
+    pub(crate) fn store(&self) -> &Store {
         &self.store
     }
 
     /// Returns the store's entry for an object, without parsing it. `namespace` is empty for
     /// cluster-scoped kinds.
-    pub fn entry(
+    pub(crate) fn entry(
         &self,
         group: &str,
         resource: &str,
@@ -68,12 +68,18 @@ impl Objects {
     }
 
     /// Returns the parsed object, or `None` if it does not exist or cannot be parsed.
-    pub fn get(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Value> {
+    pub(crate) fn get(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Option<Value> {
         self.entry(group, resource, namespace, name).and_then(|entry| decode(&entry))
     }
 
     /// Returns all objects of a kind in `namespace`, or in all namespaces if `namespace` is empty.
-    pub fn list(&self, group: &str, resource: &str, namespace: &str) -> Vec<Value> {
+    pub(crate) fn list(&self, group: &str, resource: &str, namespace: &str) -> Vec<Value> {
         let snapshot = self.store.snapshot();
         let range = object_keys::range(group, resource, namespace);
         snapshot.range(&range).filter_map(|entry| decode(entry)).collect()
@@ -81,7 +87,7 @@ impl Objects {
 
     /// Like [`Objects::get`], but caches the parsed object. Use it for an object that many requests
     /// read, such as a Namespace.
-    pub fn get_shared(
+    pub(crate) fn get_shared(
         &self,
         group: &str,
         resource: &str,
@@ -93,7 +99,12 @@ impl Objects {
 
     /// Like [`Objects::list`], but caches the parsed objects. Use it for a small number of objects
     /// that many requests read.
-    pub fn list_shared(&self, group: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>> {
+    pub(crate) fn list_shared(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+    ) -> Vec<Arc<Value>> {
         let snapshot = self.store.snapshot();
         let range = object_keys::range(group, resource, namespace);
         snapshot.range(&range).filter_map(|entry| self.parse_cached(entry)).collect()

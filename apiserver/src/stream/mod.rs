@@ -45,7 +45,7 @@ pub(crate) use tls_connection::TlsConnection;
 const MAX_ERROR_BYTES: usize = 16 << 10;
 
 /// Connects clients to agents for streaming requests, such as logs, exec and port forwarding.
-pub struct Streams {
+pub(crate) struct Streams {
     objects: Objects,
     tls: Arc<rustls::ClientConfig>,
     pool: AgentPool,
@@ -57,7 +57,7 @@ impl Streams {
     /// Creates a `Streams` that connects to agents with the TLS configuration `tls` (see
     /// [`crate::pki::Pki::agent_client_config`]). All tunnels are closed when `closing` is
     /// cancelled.
-    pub fn new(
+    pub(crate) fn new(
         objects: Objects,
         tls: Arc<rustls::ClientConfig>,
         closing: CancellationToken,
@@ -68,7 +68,7 @@ impl Streams {
 
     /// Serves `pods/{log,exec,attach,portforward}` and `{pods,services,nodes}/proxy`. `object` is
     /// the stored Pod, Service or Node. The request must already be authorized.
-    pub async fn connect(
+    pub(crate) async fn connect(
         &self,
         info: &RequestInfo,
         object: &Value,

@@ -14,7 +14,7 @@ use crate::netns;
 /// is first bound in the host's network namespace. Then the process enters the namespace `switch`,
 /// where it can reach the masters. The listener keeps working, because a socket stays in its
 /// original namespace.
-pub fn serve<F: Future<Output = io::Result<()>>>(
+pub(crate) fn serve<F: Future<Output = io::Result<()>>>(
     switch: &str,
     port: u16,
     forward: impl FnOnce(tokio::net::TcpListener) -> F,

@@ -27,14 +27,14 @@
 #[macro_use]
 extern crate skiff_util;
 
-pub mod plan;
+mod plan;
 
 pub mod netns;
 pub mod process;
 pub mod switch;
 
 mod copy;
-pub mod front;
+mod front;
 mod guests;
 pub mod lab;
 mod outside;

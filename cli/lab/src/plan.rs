@@ -16,12 +16,12 @@ const IPV4_PREFIX: [u8; 2] = [172, 29];
 const IPV6_PREFIX: [u16; 3] = [0xfd00, 0x172, 0x29];
 
 /// The maximum number of masters. A larger Raft group would only add latency.
-pub const MAX_MASTERS: u32 = 5;
+pub(crate) const MAX_MASTERS: u32 = 5;
 /// The maximum number of nodes. It is limited by the IP addresses that are available for nodes.
-pub const MAX_NODES: u32 = 250;
+pub(crate) const MAX_NODES: u32 = 250;
 /// The maximum number of hollow nodes, which are simulated nodes that run no containers. It is
 /// limited by the IP addresses available for their pods.
-pub const MAX_HOLLOW: u32 = 16_384;
+pub(crate) const MAX_HOLLOW: u32 = 16_384;
 
 /// Docker socket of the host, which nodes share by default.
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
@@ -241,7 +241,7 @@ impl Plan {
     /// Returns the IP addresses of the bridge that connects the lab's machines. A proxy forwards
     /// API connections from the host to the masters, and uses these addresses as its source
     /// addresses.
-    pub fn switch_ips(&self) -> Vec<IpAddr> {
+    pub(crate) fn switch_ips(&self) -> Vec<IpAddr> {
         let families = self.machines.iter().take(1).flat_map(|first| first.ips().families());
         families.map(|family| lab_address(family, [255, 1])).collect()
     }
@@ -292,7 +292,7 @@ impl Plan {
 }
 
 /// Returns the prefix length of the lab's network in an IP family.
-pub fn prefix_len(family: Family) -> u8 {
+pub(crate) fn prefix_len(family: Family) -> u8 {
     family.pick(16, 64)
 }
 

@@ -73,7 +73,7 @@ pub fn kill_now(pid_file: &Path) -> io::Result<()> {
 
 /// Stops the process in `pid_file` with SIGTERM. Kills the process if it has not exited after
 /// `grace`.
-pub fn stop(pid_file: &Path, grace: Duration) -> io::Result<()> {
+pub(crate) fn stop(pid_file: &Path, grace: Duration) -> io::Result<()> {
     let has_exited = signal_and_wait(pid_file, Signal::SIGTERM, grace)?;
     if has_exited { Ok(()) } else { kill_now(pid_file) }
 }

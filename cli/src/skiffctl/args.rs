@@ -14,7 +14,7 @@ use super::verbs::Command;
 /// Work with a Skiff cluster, with the verbs and flags of kubectl.
 #[derive(Debug, Parser)]
 #[command(name = "skiffctl", version, max_term_width = 100, args_override_self = true)]
-pub struct Cli {
+pub(crate) struct Cli {
     /// The global flags, which every verb accepts.
     #[command(flatten)]
     pub(super) global: GlobalArgs,

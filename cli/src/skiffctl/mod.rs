@@ -5,7 +5,7 @@
 //! code of the verbs is grouped as in `kubectl --help`. The module `additions` has the verbs that
 //! kubectl lacks, and `shared` has the helpers that all verbs use.
 
-pub mod args;
+pub(crate) mod args;
 mod verbs;
 
 pub(crate) mod shared;

@@ -48,7 +48,7 @@ impl Counts {
 
     /// Estimates a quantile of the latency in milliseconds. Returns `None` if no request was
     /// counted.
-    pub fn quantile_millis(&self, quantile: f64) -> Option<f64> {
+    pub(crate) fn quantile_millis(&self, quantile: f64) -> Option<f64> {
         let mut rank = quantile * self.requests() as f64;
         let (bucket, _) = self.latencies.iter().find(|&&(_, count)| {
             rank -= f64::from(count);

@@ -34,7 +34,7 @@ mod testing;
 pub use archive::has_volumes;
 pub use catalog::{Catalog, Row};
 pub use generations::Generations;
-pub use stage::Verified;
+pub(crate) use stage::Verified;
 pub use take::{Backup, Written, thresholds};
 
 /// The callbacks that a long operation, such as a backup, uses to print messages for the user.

@@ -28,7 +28,7 @@ const SUFFIXES: [&str; 3] = [SUFFIX, LINK_SUFFIX, DAMAGED_SUFFIX];
 
 /// A backup, with or without volumes, whose checksums have been checked. Its API objects are
 /// intact, but the archives of its volumes may be damaged.
-pub struct Verified {
+pub(crate) struct Verified {
     file: PathBuf,
     objects: PathBuf,
     /// Keeps the file with the backup's API objects open, so that the path in `objects` stays
@@ -42,7 +42,7 @@ pub struct Verified {
 
 impl Verified {
     /// Reads and verifies the whole backup file. This changes nothing on disk.
-    pub fn open(file: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn open(file: &Path) -> anyhow::Result<Self> {
         let file = file.canonicalize()?;
         let catalog = Catalog::open(&file)?;
         let progress = Progress::on_terminal(
@@ -103,13 +103,17 @@ impl Verified {
 
     /// Returns the path of a file that contains only the backup's API objects, without volumes. The
     /// path is valid only in this process, and only while `self` exists.
-    pub fn objects(&self) -> &Path {
+    pub(crate) fn objects(&self) -> &Path {
         &self.objects
     }
 
     /// Checks that the disk has room for the restored store. The volumes are not counted. If there
     /// is no room to copy them, their files can be read directly from the backup file.
-    pub fn check_room(&self, data_dir: &Path, thresholds: &Thresholds) -> anyhow::Result<()> {
+    pub(crate) fn check_room(
+        &self,
+        data_dir: &Path,
+        thresholds: &Thresholds,
+    ) -> anyhow::Result<()> {
         let dir = data_dir.join("store");
         let bytes = self.objects.metadata()?.len();
         let fits = thresholds.room_for_objects(&dir)?.check(bytes);
@@ -123,7 +127,11 @@ impl Verified {
     ///
     /// Call this before the store is restored. Otherwise the restored cluster could start pods on
     /// empty volumes.
-    pub fn stage(&self, data_dir: &Path, thresholds: &Thresholds) -> anyhow::Result<Vec<String>> {
+    pub(crate) fn stage(
+        &self,
+        data_dir: &Path,
+        thresholds: &Thresholds,
+    ) -> anyhow::Result<Vec<String>> {
         remove_staged_volumes(data_dir)?;
         let [dir, _] = staging_dirs(data_dir);
         DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;

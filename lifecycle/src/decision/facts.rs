@@ -5,7 +5,7 @@
 
 /// The command that the user has given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Intent {
+pub(crate) enum Intent {
     /// Start the master with `skiff up` or `skiff server`.
     Start(Flags),
     /// Get the state from the other masters with `skiff member rejoin`.
@@ -21,7 +21,7 @@ pub enum Intent {
 
 /// The command-line flags that affect the role of a starting master.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Flags {
+pub(crate) struct Flags {
     /// Whether the user has passed `--join` and `--token`, and whether this token has been used
     /// before.
     pub join: Join,

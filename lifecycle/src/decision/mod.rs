@@ -13,9 +13,11 @@ mod refusal;
 #[cfg(test)]
 mod tests;
 
-pub use facts::{Facts, Flags, Intent, Join, Peers, Recorded, Store};
+pub use facts::{Facts, Join, Peers, Recorded, Store};
+pub(crate) use facts::{Flags, Intent};
 pub(crate) use refusal::MessageContext;
-pub use refusal::{Advice, Problem, Refusal, Refused};
+pub use refusal::Refused;
+pub(crate) use refusal::{Advice, Problem, Refusal};
 
 /// Says how a master gets its store. This applies to a start, and to commands such as
 /// `skiff restore` or `skiff member rejoin`.
@@ -37,7 +39,7 @@ pub enum Plan {
 /// Decides what the user's command does with this master's store. For example, it may resume with
 /// the store, or replace it by joining a cluster. If the command must be refused, returns the
 /// problem and advice.
-pub fn decide(intent: Intent, facts: Facts) -> Result<Plan, Refusal> {
+pub(crate) fn decide(intent: Intent, facts: Facts) -> Result<Plan, Refusal> {
     let plan = match intent {
         Intent::Start(flags) => plan_start(flags, facts),
         Intent::Rejoin => plan_member_rejoin_command(facts),

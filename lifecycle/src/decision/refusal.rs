@@ -7,7 +7,7 @@ use skiff_util::advice::DATA_DIR;
 
 /// The reason why Skiff refuses to start or to repair a master, together with the recommended fix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Refusal {
+pub(crate) struct Refusal {
     /// The problem that prevents the start or the repair.
     pub problem: Problem,
     /// The fix that is recommended to the user.
@@ -17,7 +17,7 @@ pub struct Refusal {
 /// A problem that prevents the start or the repair of a master.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`Problem::text` describes each one")]
-pub enum Problem {
+pub(crate) enum Problem {
     Unfinished,
     Missing,
     NoKeys,
@@ -46,7 +46,7 @@ pub enum Problem {
 /// recommended commands destroys data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`Advice::text` describes each one")]
-pub enum Advice {
+pub(crate) enum Advice {
     /// The user must correct the command-line flags. This advice adds no text, because the error
     /// message already names the wrong flags.
     CorrectFlags,

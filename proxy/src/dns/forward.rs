@@ -37,7 +37,7 @@ const SYSTEMD_RESOLVED_UPLINKS_FILE: &str = "/run/systemd/resolve/resolv.conf";
 /// The parts of a DNS response that the server decides. The other parts are copied from the
 /// request.
 #[derive(Debug, Clone, Default)]
-pub struct Reply {
+pub(crate) struct Reply {
     /// The response code, such as NOERROR or NXDOMAIN.
     pub code: ResponseCode,
     /// Whether the responding server is authoritative for the name (the AA flag).
@@ -51,7 +51,7 @@ pub struct Reply {
 }
 
 /// Forwards DNS queries for names outside the cluster to other (upstream) name servers.
-pub struct Forwarder {
+pub(crate) struct Forwarder {
     resolv_conf: PathBuf,
     /// The addresses of this DNS server. Queries are never forwarded to them, because that would
     /// cause a loop.
@@ -78,7 +78,7 @@ struct HostNameServers {
 impl Forwarder {
     /// Creates a forwarder. To avoid loops, it never forwards queries to `cluster_dns` or to
     /// `own_addresses`, which are the addresses that this server listens on.
-    pub fn new(cluster_dns: IpAddr, own_addresses: Vec<SocketAddr>) -> Self {
+    pub(crate) fn new(cluster_dns: IpAddr, own_addresses: Vec<SocketAddr>) -> Self {
         let excluded = own_addresses.into_iter().chain([SocketAddr::new(cluster_dns, 53)]);
         Self {
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
@@ -108,7 +108,7 @@ impl Forwarder {
 
     /// Forwards a query from `client` for the records of type `kind` at `name`. If forwarding
     /// fails, the reply has the code SERVFAIL.
-    pub async fn forward(&self, client: IpAddr, name: Name, kind: RecordType) -> Reply {
+    pub(crate) async fn forward(&self, client: IpAddr, name: Name, kind: RecordType) -> Reply {
         self.forward_question(client, &DnsQuestion::without_dnssec(name, kind)).await.reply
     }
 

@@ -60,7 +60,7 @@ const LISTING_GRACE: Duration = Duration::from_secs(5);
 
 /// A DNS server whose sockets are already bound. It starts to answer queries when `serve` is
 /// called.
-pub struct DnsServer {
+pub(crate) struct DnsServer {
     udp: UdpSocket,
     tcp: TcpListener,
     address: SocketAddr,
@@ -72,7 +72,7 @@ impl DnsServer {
     ///
     /// The server answers from `view`, the cache of Services and endpoints. The caller must set the
     /// channel `listed` to `true` when that cache contains all Services.
-    pub fn bind(
+    pub(crate) fn bind(
         zone: Zone,
         view: Arc<RwLock<View>>,
         listed: watch::Receiver<bool>,
@@ -118,7 +118,7 @@ impl DnsServer {
     }
 
     /// Returns the address and port that the server listens on.
-    pub fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
@@ -141,7 +141,7 @@ impl DnsServer {
     }
 
     /// Answers queries over UDP and TCP until `cancel` is cancelled.
-    pub async fn serve(self, cancel: CancellationToken) -> anyhow::Result<()> {
+    pub(crate) async fn serve(self, cancel: CancellationToken) -> anyhow::Result<()> {
         let handler = Arc::new(self.handler);
         let mut server = Server::new(UdpHandler(Arc::clone(&handler)));
         server.register_socket(self.udp);

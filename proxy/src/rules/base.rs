@@ -197,7 +197,7 @@ impl BaseConfig {
 
 /// Plans the base chains and the maps that they use. The result includes the redirection of DNS
 /// queries to this node's DNS server.
-pub fn plan_base(config: &BaseConfig) -> Fragment {
+pub(crate) fn plan_base(config: &BaseConfig) -> Fragment {
     let mut fragment = Fragment::default();
     add_base_chains(&mut fragment, config);
 
@@ -511,7 +511,7 @@ fn rules_for_service_lookup(family: Family) -> Vec<Rule> {
 }
 
 /// Returns the rules of the chain `dns`, which redirect every connection to `server`.
-pub fn dns_rules(server: SocketAddr) -> Vec<Rule> {
+pub(crate) fn dns_rules(server: SocketAddr) -> Vec<Rule> {
     vec![vec![has_ports(), dnat(server)].into()]
 }
 

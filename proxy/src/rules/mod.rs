@@ -48,9 +48,9 @@
 
 pub mod base;
 mod expr;
-pub mod reserved;
+pub(crate) mod reserved;
 pub mod service;
-pub mod shared;
+pub(crate) mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -66,10 +66,10 @@ use crate::view::Protocol;
 const MAX_AFFINITY_CLIENTS: u32 = 65_536;
 
 /// The name of the proxy's nftables table in each IP family.
-pub const TABLE: &str = "skiff-proxy";
+pub(crate) const TABLE: &str = "skiff-proxy";
 
 /// The bit of the packet mark that requests masquerading. Kubernetes uses the same bit.
-pub const MASQUERADE_MARK: u32 = skiff_network_host::nft::expr::SERVICE_MARK;
+pub(crate) const MASQUERADE_MARK: u32 = skiff_network_host::nft::expr::SERVICE_MARK;
 
 /// The type of a frontend. Clients reach a Service either at a specific address, or at a port that
 /// is open on every node.
@@ -95,7 +95,7 @@ impl Scope {
 
 /// Identifies an nftables map or set whose elements the proxy derives from Services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum MapName {
+pub(crate) enum MapName {
     /// The map from each Service address or node port to the nftables chain that handles its
     /// packets.
     Frontends(Scope),
@@ -173,7 +173,7 @@ pub enum Value {
 
 /// An element of an nftables map or set, without its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Element {
+pub(crate) struct Element {
     /// The value that the nftables map stores for this element's key.
     pub value: Value,
     /// The comment that `nft list` shows. It usually says to which Service the element belongs.
@@ -250,7 +250,7 @@ impl Chain {
 /// A part of the ruleset, such as the rules of one Service. Fragments can be merged into the
 /// complete ruleset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Fragment {
+pub(crate) struct Fragment {
     /// Sets and maps by name.
     pub sets: BTreeMap<String, SetType>,
     /// Chains by name.
@@ -265,7 +265,7 @@ pub struct Fragment {
 
 impl Fragment {
     /// Adds the whole content of `other` to this part of the ruleset.
-    pub fn merge(&mut self, other: Fragment) {
+    pub(crate) fn merge(&mut self, other: Fragment) {
         self.sets.extend(other.sets);
         self.chains.extend(other.chains);
         self.elements.extend(other.elements);
@@ -273,7 +273,7 @@ impl Fragment {
     }
 
     /// Returns the target chains of the map elements in this part of the ruleset.
-    pub fn targets(&self) -> impl Iterator<Item = &shared::Target> {
+    pub(crate) fn targets(&self) -> impl Iterator<Item = &shared::Target> {
         self.elements.values().filter_map(|element| match &element.value {
             Value::Verdict(target) => Some(target),
             _ => None,
@@ -299,7 +299,7 @@ pub(crate) fn plan_table_content(family: Family, desired: &Fragment) -> Vec<Json
 ///
 /// The order of the commands keeps all references valid. A set or chain is created before anything
 /// refers to it. It is deleted only when nothing refers to it any more.
-pub fn plan_changes(family: Family, observed: &Fragment, desired: &Fragment) -> Vec<Json> {
+pub(crate) fn plan_changes(family: Family, observed: &Fragment, desired: &Fragment) -> Vec<Json> {
     let table = Table::of(family, TABLE);
     let mut commands = Vec::new();
 

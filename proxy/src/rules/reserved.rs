@@ -21,13 +21,13 @@ use super::service::NodeContext;
 use crate::view::{ObjectName, Protocol, View};
 
 /// Returns the name of the Service `default/kubernetes`, whose endpoints are the API servers.
-pub fn api_service() -> ObjectName {
+pub(crate) fn api_service() -> ObjectName {
     ObjectName::new("default", "kubernetes")
 }
 
 /// Returns the addresses of the API servers, which are the endpoints of the Service
 /// `default/kubernetes`.
-pub fn observe_masters(view: &View) -> BTreeSet<SocketAddr> {
+pub(crate) fn observe_masters(view: &View) -> BTreeSet<SocketAddr> {
     let Some(entry) = view.entry(&api_service()) else { return BTreeSet::new() };
     let mut masters = BTreeSet::new();
     for slice in entry.slices.values() {
@@ -43,7 +43,7 @@ pub fn observe_masters(view: &View) -> BTreeSet<SocketAddr> {
 /// Returns whether `key` is reserved, so that no Service may use it. `key` is an address and port,
 /// or a node port. `external` is false for a cluster IP, and true for an external IP, a load
 /// balancer address or a node port.
-pub fn is_reserved(
+pub(crate) fn is_reserved(
     key: &Key,
     external: bool,
     node: &NodeContext,

@@ -173,7 +173,7 @@ impl Target {
 /// Tracks the chains in the proxy's nftables table that several Services can share. Each chain has
 /// a reference count, which shows when the chain becomes unused.
 #[derive(Debug, Default)]
-pub struct SharedChains {
+pub(crate) struct SharedChains {
     /// For each shared chain, the number of map elements that lead to the chain, directly or
     /// through another chain.
     reference_counts: HashMap<Target, usize>,
@@ -189,7 +189,7 @@ impl SharedChains {
     ///
     /// Returns two parts of a ruleset: first the chains to delete, and then the chains and maps to
     /// create. The cost depends only on the size of the change.
-    pub fn replace<'a>(
+    pub(crate) fn replace<'a>(
         &mut self,
         dropped: impl Iterator<Item = &'a Target>,
         added: impl Iterator<Item = &'a Target>,

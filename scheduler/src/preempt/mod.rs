@@ -63,7 +63,7 @@ pub enum CannotPreempt {
 
 /// Returns `true` if the victims of an earlier preemption for `pod` are still terminating on the
 /// pod's `nominated` node. In that case, the pod must not start a second preemption.
-pub fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool {
+pub(crate) fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool {
     let Some(node) = cluster.node(nominated) else { return false };
     // Do not wait for the evicted pods to terminate if no eviction can make the node suitable for
     // the pod.

@@ -35,7 +35,7 @@ use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 
 /// A claim's namespace and name.
-pub type ClaimKey = (String, String);
+pub(crate) type ClaimKey = (String, String);
 
 /// The scheduler's cache of PersistentVolumeClaims, PersistentVolumes and StorageClasses. It also
 /// remembers which volume or node the scheduler has chosen for a claim, until a watch confirms that
@@ -159,7 +159,7 @@ fn is_lost(claim: &PersistentVolumeClaim) -> bool {
 }
 
 /// Returns the namespace and name of each PersistentVolumeClaim that `pod` uses.
-pub fn claims_of(pod: &PodInfo) -> impl Iterator<Item = ClaimKey> {
+pub(crate) fn claims_of(pod: &PodInfo) -> impl Iterator<Item = ClaimKey> {
     let volumes = pod.spec.volumes.iter().flatten();
     let names = volumes.filter_map(|volume| claim_name(&pod.name, volume));
     names.map(|name| (pod.namespace.clone(), name))
@@ -169,7 +169,7 @@ impl Volumes {
     /// Adds or replaces a PersistentVolumeClaim in the cache. Also forgets the volume or node
     /// chosen for the claim, if the claim is now bound or the provisioner has rejected the selected
     /// node.
-    pub fn upsert_claim(&mut self, claim: PersistentVolumeClaim) {
+    pub(crate) fn upsert_claim(&mut self, claim: PersistentVolumeClaim) {
         let key = claim_key(&claim);
         // A provisioner rejects the selected node by removing the claim's annotation.
         let old_claim = self.claims.get(&key);
@@ -188,7 +188,7 @@ impl Volumes {
 
     /// Removes a PersistentVolumeClaim from the cache. Also forgets the claim's Events, and which
     /// volume or node the scheduler chose for the claim.
-    pub fn remove_claim(&mut self, claim: &PersistentVolumeClaim) {
+    pub(crate) fn remove_claim(&mut self, claim: &PersistentVolumeClaim) {
         let key = claim_key(claim);
         self.assumed.remove(&key);
         self.events.remove(&claim_events_key(claim));
@@ -197,7 +197,7 @@ impl Volumes {
 
     /// Adds or replaces a PersistentVolume in the cache. If the volume's reservation for a claim
     /// has ended, also forgets that the scheduler chose this volume for a claim.
-    pub fn upsert_volume(&mut self, volume: PersistentVolume) {
+    pub(crate) fn upsert_volume(&mut self, volume: PersistentVolume) {
         let name = volume.metadata.name.clone().unwrap_or_default();
         let old_volume = self.volumes.get(&name);
         let old_claim_uid = old_volume.and_then(|old_volume| reserving_claim_uid(old_volume));
@@ -210,19 +210,19 @@ impl Volumes {
     }
 
     /// Removes a volume, and drops the assumed choices of that volume.
-    pub fn remove_volume(&mut self, volume: &PersistentVolume) {
+    pub(crate) fn remove_volume(&mut self, volume: &PersistentVolume) {
         self.assumed.retain(|_, assumed| assumed.volume != volume.metadata.name);
         self.volumes.remove(volume.metadata.name.as_deref().unwrap_or_default());
     }
 
     /// Adds or replaces a StorageClass.
-    pub fn upsert_class(&mut self, class: StorageClass) {
+    pub(crate) fn upsert_class(&mut self, class: StorageClass) {
         let name = class.metadata.name.clone().unwrap_or_default();
         self.classes.insert(name, Arc::new(class));
     }
 
     /// Removes a StorageClass.
-    pub fn remove_class(&mut self, class: &StorageClass) {
+    pub(crate) fn remove_class(&mut self, class: &StorageClass) {
         self.classes.remove(class.metadata.name.as_deref().unwrap_or_default());
     }
 
@@ -245,27 +245,27 @@ impl Volumes {
     /// Removes all PersistentVolumeClaims from the cache, before the watch lists them again. Also
     /// forgets which volumes and nodes the scheduler chose for claims. The watch may have missed
     /// the event that confirms or rejects such a choice.
-    pub fn clear_claims(&mut self) {
+    pub(crate) fn clear_claims(&mut self) {
         self.claims.clear();
         self.assumed.clear();
     }
 
     /// Removes all PersistentVolumes from the cache, before the watch lists them again. Also
     /// forgets which volumes and nodes the scheduler chose for claims.
-    pub fn clear_volumes(&mut self) {
+    pub(crate) fn clear_volumes(&mut self) {
         self.volumes.clear();
         self.assumed.clear();
     }
 
     /// Removes all StorageClasses.
-    pub fn clear_classes(&mut self) {
+    pub(crate) fn clear_classes(&mut self) {
         self.classes.clear();
     }
 
     /// Remembers how each unbound claim of a pod on `node` will get its volume. Until a watch
     /// confirms these `choices`, the scheduler treats them as already made when it places other
     /// pods.
-    pub fn assume(&mut self, node: &str, choices: &[Choice]) {
+    pub(crate) fn assume(&mut self, node: &str, choices: &[Choice]) {
         for choice in choices {
             let volume = match choice {
                 Choice::Take(_, volume) => volume.metadata.name.clone(),
@@ -278,7 +278,7 @@ impl Volumes {
 
     /// Forgets which volume or node the scheduler chose for each of these `claims`. Call this if
     /// writing these choices to the API has failed.
-    pub fn forget_assumed(&mut self, claims: impl IntoIterator<Item = ClaimKey>) {
+    pub(crate) fn forget_assumed(&mut self, claims: impl IntoIterator<Item = ClaimKey>) {
         for claim in claims {
             self.assumed.remove(&claim);
         }
@@ -286,7 +286,7 @@ impl Volumes {
 
     /// Returns `true` if the scheduler has chosen a volume or a node for one of the pod's claims,
     /// and no watch has confirmed this yet.
-    pub fn has_assumed(&self, pod: &PodInfo) -> bool {
+    pub(crate) fn has_assumed(&self, pod: &PodInfo) -> bool {
         claims_of(pod).any(|claim| self.assumed.contains_key(&claim))
     }
 

@@ -122,7 +122,8 @@ impl History {
     }
 
     /// Returns the number that will identify the next client operation in this history.
-    pub fn next_call(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn next_call(&self) -> usize {
         self.calls.len()
     }
 

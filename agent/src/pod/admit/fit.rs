@@ -24,7 +24,7 @@ use crate::pod::model::Refusal;
 
 /// The node on which a pod is to run, together with the other pods on that node.
 #[derive(Debug, Clone, Copy)]
-pub struct Place<'a> {
+pub(crate) struct Place<'a> {
     /// The node's name.
     pub name: &'a str,
     /// The node's labels and taints.
@@ -36,7 +36,7 @@ pub struct Place<'a> {
 }
 
 /// Returns the reason why `pod` does not fit on the node, or `None` if it fits.
-pub fn misfit(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
+pub(crate) fn misfit(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     check_resources(pod, place).or_else(|| check_labels_ports_and_taints(pod, place))
 }
 
@@ -54,7 +54,7 @@ fn check_labels_ports_and_taints(pod: &Pod, place: &Place<'_>) -> Option<Refusal
 
 /// Whether the pod was rejected because of the node's labels or taints. The agent's cached copy of
 /// these may be stale.
-pub fn rests_on_node(refusal: &Refusal) -> bool {
+pub(crate) fn rests_on_node(refusal: &Refusal) -> bool {
     matches!(refusal.reason.as_ref(), NODE_AFFINITY | TAINT_TOLERATION)
 }
 

@@ -9,11 +9,12 @@
 //! resources. [`preempt`] selects the pods to evict for a critical pod.
 //! [`super::context::Context::admit`] runs all checks.
 
-pub mod fit;
-pub mod preempt;
+pub(crate) mod fit;
+pub(crate) mod preempt;
 mod sysctls;
 
-pub use sysctls::{InvalidSysctlPattern, sysctl_name, sysctl_pattern};
+pub(crate) use sysctls::sysctl_name;
+pub use sysctls::{InvalidSysctlPattern, sysctl_pattern};
 
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use skiff_api::pod::confinement::needs_app_armor;
@@ -28,7 +29,7 @@ use crate::runtime::{Container, labels};
 
 /// Whether the pod is new on this node: it is still pending, is not terminating, and has no
 /// sandbox. `containers` are the pod's existing containers on this node.
-pub fn is_new(pod: &Pod, containers: &[Container]) -> bool {
+pub(crate) fn is_new(pod: &Pod, containers: &[Container]) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     let is_pending = phase.is_none_or(|phase| phase == "Pending");
     let is_terminating = pod.metadata.deletion_timestamp.is_some();
@@ -39,14 +40,14 @@ pub fn is_new(pod: &Pod, containers: &[Container]) -> bool {
 
 /// Whether this node's agent has already admitted the pod, possibly before a restart. The pod's
 /// `startTime` shows this, because only agents set that field.
-pub fn was_taken(pod: &Pod) -> bool {
+pub(crate) fn was_taken(pod: &Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| status.start_time.is_some())
 }
 
 /// Tries to allocate the devices, such as GPUs, that the pod requests. Returns `None` if that
 /// succeeds, or will succeed when terminating pods have stopped. If the pod would have to run
 /// without its devices, returns the reason for rejecting it.
-pub fn without_devices(devices: &Devices, pod: &Pod) -> Option<Refusal> {
+pub(crate) fn without_devices(devices: &Devices, pod: &Pod) -> Option<Refusal> {
     match devices.allocate(pod) {
         // `NotYet` means that other pods are about to release the devices. The pod is admitted, and
         // its containers wait for the devices.
@@ -66,7 +67,7 @@ const OS_LABEL: &str = "kubernetes.io/os";
 
 /// The parts of the machine's state that affect the admission of a pod.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Host {
+pub(crate) struct Host {
     /// Whether the kernel enforces AppArmor profiles.
     pub app_armor: bool,
     /// Tells which resources, such as memory or disk space, the node is short of.
@@ -78,7 +79,7 @@ pub struct Host {
 /// Returns the reason why this node must refuse to run `pod`, or `None` if the pod may run. Checks
 /// the machine's state, such as resource pressure, and its features, such as AppArmor.
 /// `unsafe_sysctls` are the sysctls that the node allows in addition to the safe ones.
-pub fn check_machine_can_run_pod(
+pub(crate) fn check_machine_can_run_pod(
     pod: &Pod,
     host: &Host,
     unsafe_sysctls: &[String],

@@ -19,7 +19,7 @@ use super::fit::{Place, misfit, would_fit_with_more_resources};
 ///
 /// As few `Guaranteed` pods as possible are chosen, and then as few `Burstable` pods as possible.
 /// Within a QoS class, the pods with the lowest priority are chosen first.
-pub fn victims(pod: &Pod, place: &Place<'_>) -> Option<Vec<Arc<Pod>>> {
+pub(crate) fn victims(pod: &Pod, place: &Place<'_>) -> Option<Vec<Arc<Pod>>> {
     if !is_critical(pod) {
         return None;
     }

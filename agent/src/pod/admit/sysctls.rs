@@ -27,7 +27,7 @@ const NETWORK_SYSCTL_PREFIX: &str = "net.";
 
 /// Returns the sysctl's name with dots as separators. A name may also use slashes, which mean the
 /// same.
-pub fn sysctl_name(name: &str) -> String {
+pub(crate) fn sysctl_name(name: &str) -> String {
     name.replace('/', ".")
 }
 

@@ -53,7 +53,7 @@ pub(super) fn warn_of_unenforceable_limits(
 
 /// Changes the resource limits of a running container without restarting it. Returns the updated
 /// container.
-pub async fn resize(
+pub(crate) async fn resize(
     ctx: &Context,
     pod: &Pod,
     id: &str,
@@ -114,7 +114,7 @@ async fn check_usage_fits_memory_limit(
 
 /// Removes the CPU limit of a container and the CPU limit of its pod. The pod's limit is restored
 /// when the next container of the pod starts.
-pub async fn lift_cpu_limit(ctx: &Context, pod: &Pod, id: &str) -> anyhow::Result<()> {
+pub(crate) async fn lift_cpu_limit(ctx: &Context, pod: &Pod, id: &str) -> anyhow::Result<()> {
     if let Some(limits) = pod_limits(pod, ctx.config.pod_pids, &ctx.allocatable)
         && limits.cpu_quota_us.is_some()
     {

@@ -44,16 +44,17 @@ use crate::error::describe;
 use crate::runtime::{Container, ContainerSpec, Runtime, RuntimeError, labels};
 use crate::volume::Volumes;
 
-pub use cgroup::{lift_cpu_limit, resize};
-pub use sandbox::{prepare_volumes, release_sandbox, set_up};
-pub use start::start;
-pub use stop::{Stop, Turn, clean_up, discard, run_hook, stop, termination_message};
+pub(crate) use cgroup::{lift_cpu_limit, resize};
+pub(crate) use sandbox::{prepare_volumes, release_sandbox, set_up};
+pub(crate) use start::start;
+pub(crate) use stop::{Stop, Turn};
+pub(crate) use stop::{clean_up, discard, run_hook, stop, termination_message};
 pub(super) use stop_record::read_stop_record;
-pub use volume_sources::Tokens;
+pub(crate) use volume_sources::Tokens;
 
 /// Describes why a step of a pod's plan has failed.
 #[derive(Debug, Clone)]
-pub struct Failed {
+pub(crate) struct Failed {
     /// The machine-readable reason that Kubernetes uses for this failure, such as `ErrImagePull`.
     pub reason: &'static str,
     /// The error message for the user.
@@ -76,7 +77,7 @@ impl Failed {
 
 /// The result of setting up a pod. The pod's containers need these values to start.
 #[derive(Debug, Clone)]
-pub struct Ready {
+pub(crate) struct Ready {
     /// The sandbox, which is the container that keeps the pod's namespaces alive.
     pub sandbox: Container,
     /// The pod's IP addresses. The list is empty if the pod uses the host's network.
@@ -87,7 +88,7 @@ pub struct Ready {
 
 /// The parameters for starting one container.
 #[derive(Debug, Clone)]
-pub struct Start {
+pub(crate) struct Start {
     /// The container's name in the pod's spec.
     pub name: String,
     /// The number of earlier containers with this name in the pod. The first attempt is 0.
@@ -111,7 +112,7 @@ pub struct Start {
 
 /// The reason why an ephemeral container cannot join its target.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum UnavailableTarget {
+pub(crate) enum UnavailableTarget {
     /// The target has exited, or has not been started yet.
     #[error("container {0} is not running")]
     NotRunning(String),
@@ -122,7 +123,7 @@ pub enum UnavailableTarget {
 
 /// The state that all jobs of one pod worker share.
 #[derive(Debug, Clone, Default)]
-pub struct Shared {
+pub(crate) struct Shared {
     /// The pod's service account tokens.
     pub tokens: Tokens,
     /// The unfinished calls that create the pod's containers.
@@ -135,7 +136,7 @@ pub struct Shared {
 
 impl Shared {
     /// Waits until all unfinished calls that create containers have returned.
-    pub async fn created(&self) {
+    pub(crate) async fn created(&self) {
         // `TaskTracker::wait` returns only if the tracker is closed.
         self.creating.close();
         self.creating.wait().await;
@@ -240,7 +241,10 @@ fn termination_message_path(ctx: &Context, pod: &Pod, container: &str, attempt: 
 }
 
 /// Lists all of the pod's containers in the runtime, whether they are running or not.
-pub async fn containers_of(ctx: &Context, pod: &Pod) -> Result<Vec<Container>, RuntimeError> {
+pub(crate) async fn containers_of(
+    ctx: &Context,
+    pod: &Pod,
+) -> Result<Vec<Container>, RuntimeError> {
     ctx.runtime.list(&pod_container_labels(ctx, pod)).await
 }
 

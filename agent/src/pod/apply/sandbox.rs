@@ -44,7 +44,7 @@ use crate::volume::{self, Volumes};
 ///
 /// `old_sandbox` is the pod's previous sandbox, which is reused if it is still running.
 /// `known_volumes` are the volumes that were prepared before.
-pub async fn set_up(
+pub(crate) async fn set_up(
     ctx: &Context,
     pod: &Pod,
     attempt: u32,
@@ -427,7 +427,7 @@ async fn remove_etc_files(ctx: &Context, pod: &Pod) -> std::io::Result<()> {
 
 /// Prepares the pod's volumes on the node. `known_volumes` are the volumes that were prepared
 /// before, which are only updated.
-pub async fn prepare_volumes(
+pub(crate) async fn prepare_volumes(
     ctx: &Context,
     pod: &Pod,
     ips: &[IpAddr],
@@ -488,7 +488,7 @@ pub(super) fn downward_api_sources(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> 
 }
 
 /// Removes the pod's network, volumes, sandbox and cgroup. The pod's exited containers are kept.
-pub async fn release_sandbox(
+pub(crate) async fn release_sandbox(
     ctx: &Context,
     pod: &Pod,
     sandbox: Option<Attempt>,

@@ -42,7 +42,7 @@ const MAX_ENV_FILE_BYTES: usize = 1 << 20;
 
 /// Gets the container's image, and then creates and starts the container. Returns the container's
 /// state after the start.
-pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container, Failed> {
+pub(crate) async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container, Failed> {
     let Some(desired) = container_named(pod, &start.name) else {
         return Err(config_error(anyhow!("the pod's spec has no container named {}", start.name)));
     };

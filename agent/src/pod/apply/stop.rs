@@ -61,7 +61,7 @@ const EXIT_TIME_AFTER_KILL: Duration = Duration::from_secs(5);
 
 /// Returns the termination message of an exited container, in which the container can explain why
 /// it exited. The result is empty if there is no message.
-pub async fn termination_message(
+pub(crate) async fn termination_message(
     ctx: &Context,
     pod: &Pod,
     name: &str,
@@ -109,7 +109,7 @@ async fn read_log_tail(ctx: &Context, id: &str) -> String {
 }
 
 /// Removes a container that is no longer needed, and the file with its termination message.
-pub async fn discard(
+pub(crate) async fn discard(
     ctx: &Context,
     pod: &Pod,
     name: &str,
@@ -130,7 +130,7 @@ pub async fn discard(
 /// Makes a container wait for its turn to stop. Some containers, such as sidecars, may get their
 /// stop signal only after certain other containers of the pod have exited.
 #[derive(Debug)]
-pub struct Turn {
+pub(crate) struct Turn {
     /// The ids of the containers that must exit before this container gets its stop signal.
     preceding_ids: Vec<String>,
     /// The ids of the pod's running containers. The pod worker keeps this set up to date.
@@ -139,7 +139,10 @@ pub struct Turn {
 
 impl Turn {
     /// Creates a `Turn` that waits until none of the containers in `preceding_ids` is running.
-    pub fn new(preceding_ids: Vec<String>, running_rx: watch::Receiver<BTreeSet<String>>) -> Self {
+    pub(crate) fn new(
+        preceding_ids: Vec<String>,
+        running_rx: watch::Receiver<BTreeSet<String>>,
+    ) -> Self {
         Self { preceding_ids, running_rx }
     }
 
@@ -154,7 +157,7 @@ impl Turn {
 
 /// The parameters for stopping one container.
 #[derive(Debug)]
-pub struct Stop {
+pub(crate) struct Stop {
     /// The container's name in the pod's spec.
     pub name: String,
     /// The container's id in the runtime.
@@ -175,7 +178,11 @@ pub struct Stop {
 ///
 /// The hook starts at once, but the signal waits for the containers that must stop first. So a
 /// sidecar proxy can begin to drain its connections while the application still uses the proxy.
-pub async fn stop(ctx: &Context, pod: &Pod, stop: Stop) -> Result<Option<Container>, RuntimeError> {
+pub(crate) async fn stop(
+    ctx: &Context,
+    pod: &Pod,
+    stop: Stop,
+) -> Result<Option<Container>, RuntimeError> {
     let blocker = ctx.pause_gate(pod).block_pauses().await;
     let stopping = Box::pin(stop_gracefully(ctx, pod, stop));
     blocker.release_when(sleep(UNDISTURBED_STOP_TIME), stopping).await
@@ -284,7 +291,7 @@ async fn stop_even_if_throttled(
 }
 
 /// Runs a `postStart` or `preStop` hook of a container, and waits until the hook has finished.
-pub async fn run_hook(
+pub(crate) async fn run_hook(
     ctx: &Context,
     pod: &Pod,
     name: &str,
@@ -311,7 +318,11 @@ pub async fn run_hook(
 ///
 /// If a container or the network cannot be removed, the others are still tried, and the error lists
 /// all failures. The cgroup and the files are then kept.
-pub async fn clean_up(ctx: &Context, pod: &Pod, sandbox: Option<Attempt>) -> anyhow::Result<()> {
+pub(crate) async fn clean_up(
+    ctx: &Context,
+    pod: &Pod,
+    sandbox: Option<Attempt>,
+) -> anyhow::Result<()> {
     let mut failures = Vec::new();
     if let Err(error) = ctx.notify_add_ons(pod, SandboxStep::Ending).await {
         failures.push(describe(&error));

@@ -30,7 +30,7 @@ use crate::runtime::Tar;
 use crate::volume::{Lookup, NoImage, Token, persistent};
 
 /// The cached service account tokens of one pod, by audience, path and requested lifetime.
-pub type Tokens = Arc<Mutex<BTreeMap<String, Token>>>;
+pub(crate) type Tokens = Arc<Mutex<BTreeMap<String, Token>>>;
 
 /// The lifetime of a service account token whose volume does not specify `expirationSeconds`.
 const DEFAULT_TOKEN_LIFETIME_SECONDS: i64 = 3600;

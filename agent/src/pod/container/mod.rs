@@ -27,11 +27,11 @@ use crate::volume::normalize_mount_path;
 /// `CreateContainerConfigError`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct ConfigError(pub String);
+pub(crate) struct ConfigError(pub String);
 
 /// The installation, the node and the pod to which a container belongs.
 #[derive(Debug, Clone)]
-pub struct Owner<'a> {
+pub(crate) struct Owner<'a> {
     /// The ID of this installation of Skiff, which tells its containers from those of other
     /// installations.
     pub instance: &'a str,
@@ -43,7 +43,7 @@ pub struct Owner<'a> {
 
 /// Everything that is needed to create a container, apart from the container's spec.
 #[derive(Debug, Clone)]
-pub struct Inputs<'a> {
+pub(crate) struct Inputs<'a> {
     /// The number of this run of the container. The first run is attempt 0, and each restart is a
     /// new attempt.
     pub attempt: u32,
@@ -87,7 +87,7 @@ const DEFAULT_TERMINATION_MESSAGE_PATH: &str = "/dev/termination-log";
 
 /// Returns the runtime labels that identify one attempt of a pod's container. `sandbox` is the
 /// attempt number of the container's sandbox.
-pub fn labels_of(
+pub(crate) fn labels_of(
     owner: &Owner<'_>,
     container: &str,
     attempt: u32,
@@ -105,7 +105,7 @@ pub fn labels_of(
 
 /// Returns the runtime's name for one attempt of a container. The name is unique on the machine, so
 /// the runtime refuses to create the same attempt twice.
-pub fn name_of(owner: &Owner<'_>, container: &str, attempt: u32) -> String {
+pub(crate) fn name_of(owner: &Owner<'_>, container: &str, attempt: u32) -> String {
     let container = if container == labels::SANDBOX { "POD" } else { container };
     let pod_name = fields::name(owner.pod);
     let namespace = fields::namespace(owner.pod);
@@ -125,7 +125,7 @@ const MAX_HOSTNAME_LENGTH: usize = 64;
 /// `hostname` is used unless the pod has `hostNetwork`. `netns` is the path of the node's network
 /// namespace, if Docker runs in a different one. If such a node runs a pod with `hostNetwork`, the
 /// sandbox's process joins the node's network namespace by itself.
-pub fn sandbox(
+pub(crate) fn sandbox(
     owner: &Owner<'_>,
     attempt: u32,
     image: &str,
@@ -194,7 +194,7 @@ const SANDBOX_NETNS_PATH: &str = "/netns";
 
 /// Returns the runtime's parameters for creating one container of a pod. Returns an error if the
 /// container cannot run as its spec describes.
-pub fn container(
+pub(crate) fn container(
     owner: &Owner<'_>,
     container: &Container,
     inputs: Inputs<'_>,
@@ -386,7 +386,7 @@ fn verify_non_root(
 
 /// Whether the agent must read the image's `/etc/passwd` and `/etc/group`. This is needed if Docker
 /// alone would not give the container the right groups.
-pub fn needs_image_users(pod: &Pod, container: &Container, image: &Image) -> bool {
+pub(crate) fn needs_image_users(pod: &Pod, container: &Container, image: &Image) -> bool {
     let context = container.security_context.clone().unwrap_or_default();
     let requested = RequestedUser::new(pod, &context, image);
     // Docker leaves out the image's supplementary groups if a primary group is specified.

@@ -12,15 +12,15 @@ use skiff_api::{messages, reasons};
 use crate::config::thresholds::EVICTION_GRACE;
 
 /// The `status.reason` of a pod that the node has evicted.
-pub const EVICTED: &str = reasons::EVICTED;
+pub(crate) const EVICTED: &str = reasons::EVICTED;
 /// The `status.reason` of a pod that the node has stopped to make room for a critical pod.
-pub const PREEMPTED: &str = reasons::PREEMPTING;
+pub(crate) const PREEMPTED: &str = reasons::PREEMPTING;
 /// The `status.reason` of a pod that was stopped because its machine shut down.
-pub const TERMINATED: &str = reasons::TERMINATED;
+pub(crate) const TERMINATED: &str = reasons::TERMINATED;
 
 /// The reason why a node stops a pod that nobody has deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Disruption {
+pub(crate) enum Disruption {
     /// The node is short of a resource, or the pod has exceeded one of its disk limits.
     Evicted {
         /// The message for the pod's status, which explains the eviction.
@@ -48,7 +48,7 @@ const PREEMPTED_CONDITION: &str = "Pod was preempted by Kubelet to accommodate a
 
 impl Disruption {
     /// Reconstructs the disruption from the message of a pod's `DisruptionTarget` condition.
-    pub fn from_condition(message: &str) -> Self {
+    pub(crate) fn from_condition(message: &str) -> Self {
         match message {
             PREEMPTED_CONDITION => Self::Preempted,
             SHUTDOWN_MESSAGE => Self::Shutdown { until: None },
@@ -57,7 +57,7 @@ impl Disruption {
     }
 
     /// Returns the value for the pod's `status.reason`.
-    pub fn reason(&self) -> &'static str {
+    pub(crate) fn reason(&self) -> &'static str {
         match self {
             Self::Evicted { .. } => EVICTED,
             Self::Preempted => PREEMPTED,
@@ -66,7 +66,7 @@ impl Disruption {
     }
 
     /// Returns the value for the pod's `status.message`.
-    pub fn message(&self) -> &str {
+    pub(crate) fn message(&self) -> &str {
         match self {
             Self::Evicted { message, .. } => message,
             Self::Preempted => PREEMPTED_MESSAGE,
@@ -83,7 +83,7 @@ impl Disruption {
 
     /// Returns the message of the `DisruptionTarget` condition that the pod has while it is being
     /// stopped.
-    pub fn condition(&self) -> &str {
+    pub(crate) fn condition(&self) -> &str {
         match self {
             Self::Preempted => PREEMPTED_CONDITION,
             other => other.message(),

@@ -30,12 +30,12 @@ use skiff_util::clock::later;
 use crate::probe::{Health, KillCause, KillRequest};
 use crate::runtime::{Container, State, User, labels};
 
-pub use disruption::{Disruption, EVICTED, PREEMPTED, TERMINATED};
+pub(crate) use disruption::{Disruption, EVICTED, PREEMPTED, TERMINATED};
 pub use refusal::Refusal;
-pub use resize::{PendingResize, restart_key};
+pub(crate) use resize::{PendingResize, restart_key};
 
 /// The `status.reason` of a pod that has run for longer than its `activeDeadlineSeconds`.
-pub const DEADLINE_EXCEEDED: &str = reasons::DEADLINE_EXCEEDED;
+pub(crate) const DEADLINE_EXCEEDED: &str = reasons::DEADLINE_EXCEEDED;
 
 /// The recorded reason when a container is killed after a failed postStart hook.
 pub(super) const FAILED_HOOK: &str = reasons::FAILED_POST_START_HOOK;
@@ -45,7 +45,7 @@ pub(super) const SIGKILL_EXIT_CODE: i32 = 137;
 
 /// Everything that a worker has observed about its pod on this node.
 #[derive(Debug, Clone, Default)]
-pub struct Observed {
+pub(crate) struct Observed {
     /// The pod's newest sandbox, which may be running or may have exited.
     pub sandbox: Option<Attempt>,
     /// The pod's IP addresses. The list is empty until the pod is connected to the network.
@@ -103,7 +103,7 @@ pub struct Attempt {
 
 /// The kind of job that is running for a container or for the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub(crate) enum Work {
     /// The agent is starting the container, or is setting up the pod's sandbox.
     Starting,
     /// The agent is changing the container's resource limits.
@@ -117,7 +117,7 @@ pub enum Work {
 
 /// The last failure of a step that the worker retries, such as an image pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub(crate) struct Failure {
     /// The reason as Kubernetes spells it, such as `ErrImagePull`.
     pub reason: &'static str,
     /// The error message of the failed operation, such as an image pull or a container's start.
@@ -132,12 +132,12 @@ pub struct Failure {
 /// container runs for this long, its earlier crashes no longer count for the back-off.
 pub const QUIET: SignedDuration = SignedDuration::from_mins(10);
 /// The back-off after the first failure.
-pub const BACK_OFF_MIN: SignedDuration = SignedDuration::from_secs(10);
+pub(crate) const BACK_OFF_MIN: SignedDuration = SignedDuration::from_secs(10);
 /// The longest back-off, however many failures there were.
-pub const BACK_OFF_MAX: SignedDuration = SignedDuration::from_mins(5);
+pub(crate) const BACK_OFF_MAX: SignedDuration = SignedDuration::from_mins(5);
 /// After a failed image pull or postStart hook, the status shows the error for this long. Then the
 /// status shows the back-off.
-pub const PULL_ERROR_SHOWN: SignedDuration = SignedDuration::from_secs(3);
+pub(crate) const PULL_ERROR_SHOWN: SignedDuration = SignedDuration::from_secs(3);
 
 /// A container without a probe must run for this long before it counts as ready.
 ///
@@ -145,7 +145,7 @@ pub const PULL_ERROR_SHOWN: SignedDuration = SignedDuration::from_secs(3);
 /// `Ready` up to a second after the start, and hardly ever for a container that exits at once.
 /// Deployments rely on that delay. Without it, a broken image that is ready for a few milliseconds
 /// would replace a working pod. The phase `Running` and the status field `started` are not delayed.
-pub const SETTLED: SignedDuration = SignedDuration::from_secs(1);
+pub(crate) const SETTLED: SignedDuration = SignedDuration::from_secs(1);
 
 /// The rules for the back-off before a container is restarted.
 #[derive(Clone, Copy)]
@@ -174,7 +174,7 @@ impl BackOffRules {
 
 /// Returns the back-off after `count` consecutive failures. It starts at 10 seconds, and doubles
 /// with each failure up to 5 minutes.
-pub fn back_off(count: u32) -> SignedDuration {
+pub(crate) fn back_off(count: u32) -> SignedDuration {
     if count == 0 {
         return SignedDuration::ZERO;
     }
@@ -188,7 +188,11 @@ pub fn back_off(count: u32) -> SignedDuration {
 ///
 /// If `since` is in the future, the clock was set back. The delay then counts as over, because
 /// waiting for the clock to catch up could take days.
-pub fn waits_until(since: Timestamp, wait: SignedDuration, now: Timestamp) -> Option<Timestamp> {
+pub(crate) fn waits_until(
+    since: Timestamp,
+    wait: SignedDuration,
+    now: Timestamp,
+) -> Option<Timestamp> {
     if since > now {
         return None;
     }
@@ -199,7 +203,7 @@ pub fn waits_until(since: Timestamp, wait: SignedDuration, now: Timestamp) -> Op
 impl Failure {
     /// Returns whether this is a failure to get a container's image, such as a failed pull or an
     /// invalid image name. An Event about such a failure has already been recorded.
-    pub fn is_of_image(&self) -> bool {
+    pub(crate) fn is_of_image(&self) -> bool {
         matches!(
             self.reason,
             reasons::ERR_IMAGE_PULL | reasons::ERR_IMAGE_NEVER_PULL | reasons::INVALID_IMAGE_NAME
@@ -211,7 +215,7 @@ impl Failure {
     ///
     /// Image pulls use the full back-off. Other operations are retried at least every 20 seconds,
     /// because a change in the API or on the node may remove the cause.
-    pub fn waits_until(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn waits_until(&self, now: Timestamp) -> Option<Timestamp> {
         let wait = match self.reason {
             reasons::ERR_IMAGE_PULL | reasons::INVALID_IMAGE_NAME => back_off(self.count),
             _ => back_off(self.count).min(SignedDuration::from_secs(20)),
@@ -331,13 +335,13 @@ impl Attempt {
     /// Returns whether this Docker container was created from the given version of the container's
     /// spec. If not, the spec has changed since, and the earlier crashes no longer count for the
     /// restart delay.
-    pub fn is_made_from(&self, container: &ContainerSpec) -> bool {
+    pub(crate) fn is_made_from(&self, container: &ContainerSpec) -> bool {
         self.container.label(labels::SPEC_HASH) == spec_hash(container)
     }
 
     /// Returns the count of consecutive crashes that the container will have in its next run. This
     /// count determines the restart delay. `next` is the container's spec for that run.
-    pub fn crashes_of_next(&self, next: &ContainerSpec) -> u32 {
+    pub(crate) fn crashes_of_next(&self, next: &ContainerSpec) -> u32 {
         // If the container's spec has changed, for example to a new image, forget its earlier
         // crashes.
         if !self.is_made_from(next) {
@@ -362,7 +366,7 @@ impl Attempt {
 impl Observed {
     /// Creates the observed state from a pod's Docker containers. They are grouped by their name in
     /// the pod's spec. Each group is sorted from the oldest run to the newest.
-    pub fn new(containers: impl IntoIterator<Item = Container>) -> Self {
+    pub(crate) fn new(containers: impl IntoIterator<Item = Container>) -> Self {
         let mut observed = Self::default();
         for container in containers {
             observed.insert(container);
@@ -371,7 +375,7 @@ impl Observed {
     }
 
     /// Adds a container, or updates the state of a known container. An outdated state is ignored.
-    pub fn insert(&mut self, container: Container) {
+    pub(crate) fn insert(&mut self, container: Container) {
         let name = container.label(labels::CONTAINER).to_owned();
         let attempt = Attempt::new(container);
         if name == labels::SANDBOX {
@@ -413,7 +417,7 @@ impl Observed {
     }
 
     /// Forgets the container or sandbox with this id, because it no longer exists in the runtime.
-    pub fn remove(&mut self, id: &str) {
+    pub(crate) fn remove(&mut self, id: &str) {
         if self.sandbox.as_ref().is_some_and(|sandbox| sandbox.id() == id) {
             self.sandbox = None;
             self.ips.clear();
@@ -427,7 +431,7 @@ impl Observed {
 
     /// Forgets all failures to set up the pod, and to start or resize its containers. These
     /// operations are then retried at once, without a back-off.
-    pub fn forget_failures(&mut self) {
+    pub(crate) fn forget_failures(&mut self) {
         self.failures.clear();
         self.resize_failures.clear();
         self.setup_failure = None;
@@ -435,7 +439,7 @@ impl Observed {
 
     /// Finds the run of a container that has the Docker ID `id`. Returns the container's name in
     /// the pod's spec, together with that run.
-    pub fn find(&self, id: &str) -> Option<(&str, &Attempt)> {
+    pub(crate) fn find(&self, id: &str) -> Option<(&str, &Attempt)> {
         for (name, attempts) in &self.containers {
             if let Some(attempt) = attempts.iter().find(|attempt| attempt.id() == id) {
                 return Some((name.as_str(), attempt));
@@ -445,7 +449,7 @@ impl Observed {
     }
 
     /// Returns the most recent run of the container `name`. Each restart is a new run.
-    pub fn latest(&self, name: &str) -> Option<&Attempt> {
+    pub(crate) fn latest(&self, name: &str) -> Option<&Attempt> {
         self.containers.get(name)?.last()
     }
 
@@ -472,25 +476,25 @@ impl Observed {
     }
 
     /// Returns the run of the container `name` that came before its most recent restart.
-    pub fn previous(&self, name: &str) -> Option<&Attempt> {
+    pub(crate) fn previous(&self, name: &str) -> Option<&Attempt> {
         self.containers.get(name)?.iter().rev().nth(1)
     }
 
     /// Returns the pod's sandbox if the sandbox is running.
-    pub fn live_sandbox(&self) -> Option<&Attempt> {
+    pub(crate) fn live_sandbox(&self) -> Option<&Attempt> {
         self.sandbox.as_ref().filter(|sandbox| sandbox.is_running())
     }
 
     /// Returns the newest attempt of the container `name`, if it was started in the currently
     /// running sandbox.
-    pub fn current(&self, name: &str) -> Option<&Attempt> {
+    pub(crate) fn current(&self, name: &str) -> Option<&Attempt> {
         let sandbox = self.live_sandbox()?;
         self.latest(name).filter(|attempt| attempt.sandbox == sandbox.number)
     }
 
     /// Returns all running containers of the pod, each with its name in the pod's spec. The sandbox
     /// is not included.
-    pub fn running(&self) -> impl Iterator<Item = (&str, &Attempt)> {
+    pub(crate) fn running(&self) -> impl Iterator<Item = (&str, &Attempt)> {
         self.containers.iter().flat_map(|(name, attempts)| {
             attempts
                 .iter()
@@ -560,7 +564,7 @@ impl Observed {
     }
 
     /// Whether the container is running, and has passed its postStart hook and its startup probe.
-    pub fn is_started(&self, attempt: &Attempt) -> bool {
+    pub(crate) fn is_started(&self, attempt: &Attempt) -> bool {
         if !attempt.is_running() {
             return false;
         }
@@ -571,7 +575,7 @@ impl Observed {
 
     /// Whether the container is ready for requests. It must have started and pass its readiness
     /// probe. Without probes, it must have run for the time [`SETTLED`].
-    pub fn is_ready(&self, attempt: &Attempt, now: Timestamp) -> bool {
+    pub(crate) fn is_ready(&self, attempt: &Attempt, now: Timestamp) -> bool {
         let health = self.health.get(attempt.id());
         let passes_readiness_probe = health.and_then(|health| health.ready).unwrap_or(true);
         self.is_started(attempt)
@@ -592,7 +596,7 @@ impl Observed {
 
     /// A container without probes becomes ready when it has "settled", which means that it has run
     /// for [`SETTLED`]. Returns the next time at which this happens to one of the pod's containers.
-    pub fn settled_at(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn settled_at(&self, now: Timestamp) -> Option<Timestamp> {
         self.running().filter_map(|(_, attempt)| self.readiness_delay_end(attempt, now)).min()
     }
 }
@@ -627,7 +631,7 @@ fn state_of_removed_container(status: &ContainerStatus) -> Option<ContainerState
 /// Finds out how a container has ended, after a user has removed it from Docker. Returns the
 /// container's entry in the pod's status, and its exit code. Returns `None` if that entry shows the
 /// container neither as running nor as terminated.
-pub fn known_end<'a>(pod: &'a Pod, name: &str) -> Option<(&'a ContainerStatus, i32)> {
+pub(crate) fn known_end<'a>(pod: &'a Pod, name: &str) -> Option<(&'a ContainerStatus, i32)> {
     let status = container_status_in_api(pod, name)?;
     let terminated = state_of_removed_container(status)?.terminated?;
     Some((status, terminated.exit_code))
@@ -635,7 +639,7 @@ pub fn known_end<'a>(pod: &'a Pod, name: &str) -> Option<(&'a ContainerStatus, i
 
 /// Returns the restart count and the last terminated state of a container that a user has removed
 /// from the runtime. Returns `None` if the container has never run.
-pub fn known_restarts(pod: &Pod, name: &str) -> Option<(u32, ContainerState)> {
+pub(crate) fn known_restarts(pod: &Pod, name: &str) -> Option<(u32, ContainerState)> {
     let status = container_status_in_api(pod, name)?;
     let newest_first = [state_of_removed_container(status), status.last_state.clone()];
     let terminated = newest_first.into_iter().flatten().find(|state| state.terminated.is_some())?;
@@ -645,7 +649,7 @@ pub fn known_restarts(pod: &Pod, name: &str) -> Option<(u32, ContainerState)> {
 
 /// Returns a hash of the parts of the container's spec whose change requires a restart. These are
 /// the container's name, its image, and the resources that cannot be resized without a restart.
-pub fn spec_hash(container: &ContainerSpec) -> String {
+pub(crate) fn spec_hash(container: &ContainerSpec) -> String {
     use sha2::{Digest, Sha256};
     let mut hash = Sha256::new();
     hash.update(container.name.as_bytes());

@@ -6,7 +6,7 @@ use skiff_api::pod::parse_quantity;
 /// The reason why a requested resize cannot be applied now. Each variant has the message for the
 /// pod's condition `PodResizePending`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PendingResize {
+pub(crate) enum PendingResize {
     /// The node is too small for the resize.
     Infeasible(String),
     /// Other pods currently use the needed resources.
@@ -15,12 +15,12 @@ pub enum PendingResize {
 
 impl PendingResize {
     /// Whether the resize can be applied later, when other pods have freed enough resources.
-    pub fn is_deferred(&self) -> bool {
+    pub(crate) fn is_deferred(&self) -> bool {
         matches!(self, Self::Deferred(_))
     }
 
     /// Returns the reason of the pod's condition `PodResizePending`.
-    pub fn reason(&self) -> &'static str {
+    pub(crate) fn reason(&self) -> &'static str {
         match self {
             Self::Infeasible(_) => "Infeasible",
             Self::Deferred(_) => "Deferred",
@@ -28,7 +28,7 @@ impl PendingResize {
     }
 
     /// Returns the message of the pod's condition `PodResizePending`.
-    pub fn message(&self) -> &str {
+    pub(crate) fn message(&self) -> &str {
         match self {
             Self::Infeasible(message) | Self::Deferred(message) => message,
         }
@@ -37,7 +37,7 @@ impl PendingResize {
 
 /// Returns a text with the container's amounts of all resources whose `resizePolicy` is
 /// `RestartContainer`. If this text changes, the container must restart.
-pub fn restart_key(container: &Container) -> String {
+pub(crate) fn restart_key(container: &Container) -> String {
     let policies = container.resize_policy.iter().flatten();
     let restart_policies = policies.filter(|policy| policy.restart_policy == "RestartContainer");
     let requests_and_limits: Vec<_> = match &container.resources {

@@ -29,7 +29,7 @@ const DEFAULT_GRACE_SECONDS: i64 = 30;
 /// would reach a server that has already exited, and would be refused. This time is long enough to
 /// update the EndpointSlice, the watches and the rules on a busy machine. But it is short compared
 /// with any grace period.
-pub const SETTLE: SignedDuration = SignedDuration::from_millis(500);
+pub(crate) const SETTLE: SignedDuration = SignedDuration::from_millis(500);
 
 /// Plans the next step for a deleted pod. The steps are to stop the containers, to clean up the
 /// node, and to delete the Pod object.
@@ -278,7 +278,7 @@ fn shutdown_grace_left(observed: &Observed, now: Timestamp) -> Option<Duration> 
 }
 
 /// Returns the pod's `terminationGracePeriodSeconds`, or the default of 30 seconds.
-pub fn spec_grace(pod: &Pod) -> Duration {
+pub(crate) fn spec_grace(pod: &Pod) -> Duration {
     let seconds = spec(pod).termination_grace_period_seconds.unwrap_or(DEFAULT_GRACE_SECONDS);
     Duration::from_secs(u64::try_from(seconds).unwrap_or_default())
 }

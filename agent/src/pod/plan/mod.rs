@@ -21,8 +21,10 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
+#[cfg(test)]
+pub(crate) use end::SETTLE;
 pub(crate) use end::grace_left;
-pub use end::{SETTLE, spec_grace};
+pub(crate) use end::spec_grace;
 use end::{plan_for_deleted_pod, plan_for_finished_pod, stop_all};
 use skiff_api::pod::{ephemeral_as_container, is_sidecar, spec};
 use skiff_api::reasons;
@@ -39,7 +41,7 @@ use crate::runtime::{Limits, State, labels};
 
 /// The steps that the worker should start now, and the time at which it should plan again.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Plan {
+pub(crate) struct Plan {
     /// The actions to start now for the pod, such as starting or stopping a container. They do not
     /// depend on each other.
     pub actions: Vec<Action>,
@@ -49,7 +51,7 @@ pub struct Plan {
 
 /// One step of a plan, such as starting or stopping a container.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Action {
+pub(crate) enum Action {
     /// Prepare the pod's volumes, start a sandbox, and connect the sandbox to the network.
     SetUp {
         /// The attempt number of the sandbox.
@@ -108,7 +110,7 @@ pub enum Action {
 
 /// The way in which a pod has finished. A finished pod never runs again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// All containers have succeeded, and no container will be restarted.
     Succeeded,
     /// At least one container has failed, and no container will be restarted.
@@ -127,7 +129,7 @@ pub enum Outcome {
 ///
 /// An add-on can set `restart_grace`, which replaces the pod's grace period when a container is
 /// stopped for a restart.
-pub fn plan_pod(
+pub(crate) fn plan_pod(
     pod: &Pod,
     gone: bool,
     observed: &Observed,
@@ -155,7 +157,7 @@ pub fn plan_pod(
 }
 
 /// Returns how the pod has finished, or `None` if the pod should still run.
-pub fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Option<Outcome> {
+pub(crate) fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Option<Outcome> {
     // If the pod's phase in the API is already `Succeeded` or `Failed`, that result is final.
     if let Some(outcome) = outcome_from_status(pod) {
         return Some(outcome);
@@ -244,7 +246,7 @@ fn outcome_from_main_containers(pod: &Pod, observed: &Observed) -> Option<Outcom
 
 /// Returns the time at which the pod reaches its `activeDeadlineSeconds`. Returns `None` if the pod
 /// has no such limit, or has no start time yet.
-pub fn deadline_of(pod: &Pod) -> Option<Timestamp> {
+pub(crate) fn deadline_of(pod: &Pod) -> Option<Timestamp> {
     let seconds = spec(pod).active_deadline_seconds?;
     let start = pod.status.as_ref()?.start_time.as_ref()?.0;
     Some(later(start, SignedDuration::from_secs(seconds)))
@@ -671,7 +673,7 @@ fn killing_event_message(request: &KillRequest, pod: &Pod, container: &Container
 }
 
 /// Whether `failure` is a failed image pull, and not a failure to create or start a container.
-pub fn is_pull(failure: &Failure) -> bool {
+pub(crate) fn is_pull(failure: &Failure) -> bool {
     failure.reason == reasons::ERR_IMAGE_PULL
 }
 

@@ -26,7 +26,7 @@ pub(super) fn to_container_user(user: &User) -> ContainerUser {
 
 /// Returns the user and groups that the pod's status reports for the container with this runtime
 /// ID, if any.
-pub fn user_in(status: &PodStatus, id: &str) -> Option<User> {
+pub(crate) fn user_in(status: &PodStatus, id: &str) -> Option<User> {
     let container_id = format!("docker://{id}");
     let mut containers = fields::container_statuses(status);
     let container = containers.find(|other| other.container_id.as_ref() == Some(&container_id))?;

@@ -36,7 +36,7 @@ use super::resources::qos_class;
 use super::restart_policy::ended_for_good;
 use crate::runtime::State;
 use crate::time::to_api_time;
-pub use container::user_in;
+pub(crate) use container::user_in;
 use container::{
     image_id, mark_as_terminated, max_termination_message_bytes, terminated_state,
     to_container_user, volume_mount_statuses, waiting_state,
@@ -48,7 +48,7 @@ pub(super) const CRASH_BACK_OFF: &str = reasons::CRASH_LOOP_BACK_OFF;
 /// The waiting reason of a container that is in a back-off before its next image pull.
 pub(super) const PULL_BACK_OFF: &str = reasons::IMAGE_PULL_BACK_OFF;
 /// The type of the pod condition which reports that a resize is being applied.
-pub const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
+pub(crate) const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 
 /// The type of the pod condition which reports that the node or the cluster is terminating the pod.
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
@@ -80,7 +80,7 @@ pub(super) fn is_agent_condition(condition: &PodCondition) -> bool {
 /// Reads from the pod's status why this node is terminating the pod, such as an eviction or a
 /// shutdown. Returns `None` if the node is not terminating the pod. After a restart, the agent uses
 /// the result to continue the termination.
-pub fn disruption_of(pod: &Pod) -> Option<Disruption> {
+pub(crate) fn disruption_of(pod: &Pod) -> Option<Disruption> {
     let disruption_target = condition(pod, DISRUPTION_TARGET)?;
     let is_set_by_node = disruption_target.status == "True"
         && disruption_target.reason.as_deref() == Some(TERMINATION_BY_KUBELET);
@@ -93,7 +93,12 @@ pub fn disruption_of(pod: &Pod) -> Option<Disruption> {
 
 /// Computes the status of `pod` from the observed state of its containers. `node_ips` are the IP
 /// addresses of the pod's node.
-pub fn compute(pod: &Pod, observed: &Observed, node_ips: &[IpAddr], now: Timestamp) -> PodStatus {
+pub(crate) fn compute(
+    pod: &Pod,
+    observed: &Observed,
+    node_ips: &[IpAddr],
+    now: Timestamp,
+) -> PodStatus {
     let old = pod.status.clone().unwrap_or_default();
     let builder = StatusBuilder { pod, observed, outcome: outcome(pod, observed, now), now };
 

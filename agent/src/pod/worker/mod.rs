@@ -78,7 +78,7 @@ use skiff_util::clock::WallTimer;
 use volumes::VolumeState;
 
 /// The worker that manages one pod on this node.
-pub struct Worker {
+pub(crate) struct Worker {
     /// The services that all workers share, such as the API client and the container runtime.
     ctx: Arc<Context>,
     /// The messages that other parts of the agent send to this worker.
@@ -181,7 +181,7 @@ impl Worker {
     ///
     /// `gone` means that the pod no longer exists in the API. `containers` are the containers that
     /// the pod already has on this node. `refused` is set if the node has not admitted the pod.
-    pub fn new(
+    pub(crate) fn new(
         ctx: Arc<Context>,
         inbox: Arc<Inbox>,
         pod: Arc<Pod>,

@@ -21,7 +21,7 @@ use crate::runtime::labels;
 impl Worker {
     /// Runs the worker until the pod is removed from the API and from this node, or until `cancel`
     /// is cancelled. After a cancellation, the pod's containers keep running.
-    pub async fn run(mut self, cancel: CancellationToken) {
+    pub(crate) async fn run(mut self, cancel: CancellationToken) {
         let name = self.task_name_for_panic_report("worker");
         let mut backoff = Backoff::default();
         while let Err(bug) = guard(Work::Pod, || name.clone(), self.reconcile(&cancel)).await {

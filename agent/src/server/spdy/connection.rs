@@ -31,7 +31,7 @@ const MAX_STREAMS: usize = 2048;
 const MAX_SENT_PAYLOAD_BYTES: usize = 32 << 10;
 
 /// A stream that the client opened.
-pub struct Stream {
+pub(crate) struct Stream {
     /// The headers with which the client opened the stream.
     pub headers: Headers,
     /// The data from the client. The queue closes when the client closes its side of the stream.
@@ -43,14 +43,14 @@ pub struct Stream {
 impl Stream {
     /// Returns the value of the header `name`, which must be in lower case. Returns an empty string
     /// if the header is missing.
-    pub fn header(&self, name: &str) -> &str {
+    pub(crate) fn header(&self, name: &str) -> &str {
         self.headers.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
     }
 }
 
 /// A handle for sending data to the client on one SPDY stream.
 #[derive(Clone)]
-pub struct StreamWriter {
+pub(crate) struct StreamWriter {
     id: u32,
     frames: mpsc::Sender<WriterCommand>,
     /// Signals whether the client still wants data. The matching receiver is dropped when the
@@ -61,11 +61,11 @@ pub struct StreamWriter {
 /// The error that a stream's writer gets if the client has disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the client has disconnected")]
-pub struct Gone;
+pub(crate) struct Gone;
 
 impl StreamWriter {
     /// Sends `bytes` to the client, split into as many data frames as needed.
-    pub async fn send(&self, mut bytes: Bytes) -> Result<(), Gone> {
+    pub(crate) async fn send(&self, mut bytes: Bytes) -> Result<(), Gone> {
         while !bytes.is_empty() {
             let payload = bytes.split_to(bytes.len().min(MAX_SENT_PAYLOAD_BYTES));
             self.queue_frame(Frame::Data { id: self.id, fin: false, payload }).await?;
@@ -74,12 +74,12 @@ impl StreamWriter {
     }
 
     /// Closes the server's side of the stream. The client can still send data.
-    pub async fn finish(&self) -> Result<(), Gone> {
+    pub(crate) async fn finish(&self) -> Result<(), Gone> {
         self.queue_frame(Frame::Data { id: self.id, fin: true, payload: Bytes::new() }).await
     }
 
     /// Closes the stream in both directions.
-    pub async fn reset(&self) -> Result<(), Gone> {
+    pub(crate) async fn reset(&self) -> Result<(), Gone> {
         self.queue_frame(Frame::Reset { id: self.id, status: Reset::Cancel as u32 }).await
     }
 
@@ -103,7 +103,7 @@ enum WriterCommand {
 
 /// Serves a SPDY connection until the client disconnects or violates the protocol. Each new stream
 /// is sent to `accepted`. The connection also closes when the receiver of `accepted` is dropped.
-pub async fn serve<T>(transport: T, accepted: mpsc::Sender<Stream>) -> Result<(), SpdyError>
+pub(crate) async fn serve<T>(transport: T, accepted: mpsc::Sender<Stream>) -> Result<(), SpdyError>
 where
     T: AsyncRead + AsyncWrite + Send + 'static,
 {

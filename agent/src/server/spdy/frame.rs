@@ -13,7 +13,7 @@ const VERSION: u16 = 3;
 const CONTROL: u16 = 0x8000;
 const ID_MASK: u32 = 0x7fff_ffff;
 /// The frame flag with which the sender closes its side of the stream.
-pub const FIN: u8 = 1;
+pub(crate) const FIN: u8 = 1;
 
 /// The maximum payload size of a control frame in bytes. It can be small, because stream headers
 /// are short.
@@ -170,7 +170,7 @@ pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, SpdyError> {
 }
 
 /// Encodes `frame`, and appends its bytes to `out`.
-pub fn encode(frame: &Frame, out: &mut BytesMut) {
+pub(crate) fn encode(frame: &Frame, out: &mut BytesMut) {
     let flag = |fin: bool| if fin { FIN } else { 0 };
     match frame {
         Frame::SynStream { id, fin, block } => {

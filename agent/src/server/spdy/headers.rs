@@ -105,11 +105,11 @@ fn compression_dictionary() -> Vec<u8> {
 }
 
 /// Compresses the header blocks for one direction of a SPDY connection.
-pub struct Encoder(Compress);
+pub(crate) struct Encoder(Compress);
 
 impl Encoder {
     /// Creates an encoder with a new zlib stream that uses SPDY's dictionary.
-    pub fn new() -> Result<Self, SpdyError> {
+    pub(crate) fn new() -> Result<Self, SpdyError> {
         let mut zlib = Compress::new(Compression::default(), true);
         zlib.set_dictionary(&compression_dictionary())
             .map_err(|_| SpdyError::Protocol("zlib rejected the compression dictionary"))?;
@@ -117,7 +117,7 @@ impl Encoder {
     }
 
     /// Encodes `headers` as one compressed header block.
-    pub fn encode(&mut self, headers: &Headers) -> Result<Bytes, SpdyError> {
+    pub(crate) fn encode(&mut self, headers: &Headers) -> Result<Bytes, SpdyError> {
         let mut plain = BytesMut::new();
         plain.put_u32(headers.len() as u32);
         for (name, value) in headers {

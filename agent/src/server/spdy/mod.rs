@@ -7,7 +7,7 @@
 //! Flow control is not implemented, because the clients (Go's spdystream) neither send nor respect
 //! window updates. Instead, a slow stream slows down its whole connection.
 
-pub mod connection;
+pub(crate) mod connection;
 pub mod frame;
 pub mod headers;
 

@@ -49,7 +49,7 @@ const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// A handle to the task that manages this node's shared volumes. It is also the volume driver for
 /// them.
 #[derive(Clone)]
-pub struct Shared {
+pub(crate) struct Shared {
     jobs_tx: mpsc::Sender<AssignmentJob>,
     used_rx: watch::Receiver<BTreeMap<String, Used>>,
 }

@@ -61,7 +61,7 @@ struct CompiledRule {
 
 /// Returns the name and CEL type of each field of a schema, for the expressions of admission
 /// policies. Fields without a type are left out.
-pub fn field_types(schema: &Value) -> Vec<(String, Type)> {
+pub(crate) fn field_types(schema: &Value) -> Vec<(String, Type)> {
     let name_and_type = |(name, schema): (&String, RawSchema<'_>)| {
         Some((
             escape(name)?,

@@ -25,13 +25,14 @@ mod user_roles;
 mod tests;
 
 pub(crate) use self::ensure::ensure;
-pub use self::spec::{BindingSpec, RoleSpec, Subject};
+pub use self::spec::Subject;
+pub(crate) use self::spec::{BindingSpec, RoleSpec};
 
 use self::spec::{bind, path_rule, role, rule};
 use crate::request::user::{AUTHENTICATED, JOINING_MASTERS, MASTERS, UNAUTHENTICATED};
 
 /// All default ClusterRoles and their bindings.
-pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
+pub(crate) fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
     use Subject::{Account, Group, User};
     let health = "/healthz /livez /readyz /version /version/";
     let issuer = "/.well-known/openid-configuration /.well-known/openid-configuration/ \

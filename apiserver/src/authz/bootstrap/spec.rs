@@ -13,7 +13,7 @@ pub(super) const READ: &str = "get list watch";
 
 /// The definition of one default ClusterRole.
 #[derive(Debug, Clone)]
-pub struct RoleSpec {
+pub(crate) struct RoleSpec {
     /// Name of the role.
     pub name: String,
     /// The role's rules.
@@ -28,7 +28,7 @@ pub struct RoleSpec {
 
 /// The definition of one default ClusterRoleBinding.
 #[derive(Debug, Clone)]
-pub struct BindingSpec {
+pub(crate) struct BindingSpec {
     /// The name of the binding, which is also the name of the role that it grants.
     pub name: String,
     /// Users and groups that get the role.
@@ -37,7 +37,7 @@ pub struct BindingSpec {
 
 /// A user, group or ServiceAccount that gets the role of a binding.
 #[derive(Debug, Clone)]
-pub enum Subject {
+pub(crate) enum Subject {
     /// The user with this name.
     User(&'static str),
     /// The group with this name.

@@ -9,7 +9,7 @@
 //! `kubectl exec`, is logged as complete when its tunnel opens.
 
 mod event;
-pub mod policy;
+pub(crate) mod policy;
 
 use std::fs::File;
 use std::io::Write as _;

@@ -9,7 +9,7 @@ use crate::request::user::UserInfo;
 
 /// The amount of detail that the audit log records about a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-pub enum Level {
+pub(crate) enum Level {
     /// The request is not logged.
     None,
     /// The log records the user, the verb, the object's name and the result, but no bodies.
@@ -22,7 +22,7 @@ pub enum Level {
 
 impl Level {
     /// Returns the level's name, as it is written in audit policies and audit events.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::None => "None",
             Self::Metadata => "Metadata",
@@ -34,7 +34,7 @@ impl Level {
 
 /// A point in the processing of a request at which an audit event can be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-pub enum Stage {
+pub(crate) enum Stage {
     /// The stage at which the API server has received the request, but has not started to handle
     /// it.
     RequestReceived,
@@ -48,7 +48,7 @@ pub enum Stage {
 
 impl Stage {
     /// Returns the stage's name, as it is written in audit policies and audit events.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::RequestReceived => "RequestReceived",
             Self::ResponseStarted => "ResponseStarted",
@@ -61,7 +61,7 @@ impl Stage {
 /// The contents of an audit policy file.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Policy {
+pub(crate) struct Policy {
     api_version: String,
     kind: String,
     #[serde(default)]
@@ -110,7 +110,7 @@ struct Resources {
 
 /// The audit settings that the policy selects for one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Decision {
+pub(crate) struct Decision {
     /// The amount of detail that is logged about the request.
     pub level: Level,
     /// No audit event is written for these stages.
@@ -143,7 +143,7 @@ pub enum PolicyError {
 
 impl Policy {
     /// Reads and validates a policy.
-    pub fn parse(text: &str) -> Result<Self, PolicyError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, PolicyError> {
         let file = skiff_text::yaml::read_settings(text)?;
         let policy = Self::deserialize(&file)?;
         if policy.api_version != "audit.k8s.io/v1" || policy.kind != "Policy" {
@@ -164,7 +164,7 @@ impl Policy {
 
     /// Returns the audit settings of the first rule that matches the request. If no rule matches,
     /// the level is `None`.
-    pub fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Decision {
+    pub(crate) fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Decision {
         match self.rules.iter().find(|rule| rule.matches(user, info)) {
             None => Decision {
                 level: Level::None,

@@ -264,7 +264,7 @@ fn time_of_issue(request: &CertificateSigningRequest, now: Timestamp) -> Timesta
 
 /// An annotation on the signing request for a node's client certificate. Its value is the Linux
 /// boot ID of the requesting machine.
-pub const BOOT_ID: &str = "skiff.dev/boot-id";
+pub(crate) const BOOT_ID: &str = "skiff.dev/boot-id";
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Returns the node name that the requesting machine wants to join with. Returns `None` unless the

@@ -406,13 +406,6 @@ pub(crate) struct MasterArgs {
     pub(crate) data_dir: PathBuf,
 }
 
-impl MasterArgs {
-    /// Returns the path of the administrator's kubeconfig in the selected directory.
-    pub(crate) fn kubeconfig(&self) -> PathBuf {
-        self.data_dir.join("admin.kubeconfig")
-    }
-}
-
 /// The arguments of `skiff member`.
 #[derive(Debug, Args)]
 pub(crate) struct MemberArgs {

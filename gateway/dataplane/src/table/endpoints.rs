@@ -121,7 +121,7 @@ impl Endpoints {
     }
 
     /// Returns whether the list has a ready endpoint. Terminating endpoints do not count.
-    pub fn has_ready(&self) -> bool {
+    pub(crate) fn has_ready(&self) -> bool {
         self.members.borrow().has_ready
     }
 
@@ -131,7 +131,7 @@ impl Endpoints {
     }
 
     /// Increments the round-robin counter, and returns its previous value.
-    pub fn next_turn(&self) -> usize {
+    pub(crate) fn next_turn(&self) -> usize {
         self.round_robin_counter.fetch_add(1, Ordering::Relaxed)
     }
 

@@ -171,7 +171,7 @@ impl Template {
     }
 
     /// Returns the variable if the template consists of exactly one variable and no other text.
-    pub fn only_variable(&self) -> Option<&Variable> {
+    pub(crate) fn only_variable(&self) -> Option<&Variable> {
         self.only_template_variable()?.as_request_variable()
     }
 

@@ -22,7 +22,8 @@ use serde_json::{Deserializer, Result, Value};
 
 pub use binary::{base64, bytes};
 pub use keys::{AfterKey, Key, visit_keys};
-pub use unicode::{lossy, well_formed};
+pub use unicode::lossy;
+pub(crate) use unicode::well_formed;
 
 /// Parses JSON that has no Go struct in Kubernetes, such as a custom resource or a manifest in
 /// `kubectl`. As in Kubernetes, a number such as `3.0` becomes the integer 3.

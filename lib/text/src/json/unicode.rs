@@ -20,7 +20,7 @@ pub fn lossy(bytes: &[u8]) -> Cow<'_, str> {
 
 /// Replaces invalid Unicode in a JSON text by U+FFFD. This covers invalid UTF-8, and escapes for
 /// unpaired UTF-16 surrogates.
-pub fn well_formed(json: &[u8]) -> Cow<'_, [u8]> {
+pub(crate) fn well_formed(json: &[u8]) -> Cow<'_, [u8]> {
     let mut json = match lossy(json) {
         Cow::Borrowed(_) => Cow::Borrowed(json),
         Cow::Owned(text) => Cow::Owned(text.into_bytes()),

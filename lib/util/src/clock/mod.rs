@@ -7,7 +7,7 @@ mod watch;
 
 pub use arithmetic::{after, earlier, elapsed, later, left, signed};
 pub use wall::{EARLIEST_PLAUSIBLE, WallTimer, move_clock, now};
-pub use watch::ClockWatch;
+pub(crate) use watch::ClockWatch;
 
 /// Sleeps until `deadline` on the monotonic clock. Sleeps forever if `deadline` is `None`.
 pub async fn sleep_until(deadline: Option<tokio::time::Instant>) {

@@ -16,11 +16,11 @@ use tokio::io::unix::AsyncFd;
 /// Detects when the machine's clock is set. It uses a kernel timer that never expires. The kernel
 /// cancels this timer when the clock is set. See `TFD_TIMER_CANCEL_ON_SET` in timerfd_create(2).
 #[derive(Debug)]
-pub struct ClockWatch(AsyncFd<OwnedFd>);
+pub(crate) struct ClockWatch(AsyncFd<OwnedFd>);
 
 impl ClockWatch {
     /// Starts watching the clock.
-    pub fn new() -> io::Result<Self> {
+    pub(crate) fn new() -> io::Result<Self> {
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
         let timer = timerfd_create(TimerfdClockId::Realtime, flags)?;
         let never = Timespec { tv_sec: i64::MAX, tv_nsec: 0 };
@@ -35,7 +35,7 @@ impl ClockWatch {
 
     /// Waits until the system time is changed abruptly, for example by a user or by a time
     /// synchronization.
-    pub async fn was_set(&self) -> io::Result<()> {
+    pub(crate) async fn was_set(&self) -> io::Result<()> {
         loop {
             let mut ready = self.0.readable().await?;
             match rustix::io::read(self.0.get_ref(), &mut [0_u8; 8]) {

@@ -135,7 +135,7 @@ pub fn claims(service: &Service, family: Family) -> impl Iterator<Item = (Key, b
 ///
 /// `is_free` is called for each address and node port of the Service, with a flag that is false
 /// only for cluster IPs. If `is_free` returns `false`, that address or node port gets no rules.
-pub fn plan_service(
+pub(crate) fn plan_service(
     name: &ObjectName,
     entry: &Entry,
     node: &NodeContext,

@@ -20,9 +20,10 @@ const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
 /// The annotation that is the older form of the pod's field `seccompProfile`.
 pub const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
 /// The annotation for a container's seccomp profile. The full key ends with the container's name.
-pub const CONTAINER_SECCOMP_PREFIX: &str = "container.seccomp.security.alpha.kubernetes.io/";
+pub(crate) const CONTAINER_SECCOMP_PREFIX: &str = "container.seccomp.security.alpha.kubernetes.io/";
 /// The annotation for a container's AppArmor profile. The full key ends with the container's name.
-pub const CONTAINER_APP_ARMOR_PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
+pub(crate) const CONTAINER_APP_ARMOR_PREFIX: &str =
+    "container.apparmor.security.beta.kubernetes.io/";
 
 pub(super) fn is_mirror_pod(meta: &ObjectMeta) -> bool {
     annotation_value(meta, MIRROR).is_some()

@@ -26,9 +26,9 @@ use super::{AltName, Certificate, ClientTls, parse_root_store, subject_alt_names
 use crate::table::{ConfigResult, invalid};
 
 /// The ALPN protocol name of a mesh connection that carries HTTP.
-pub const MESH_HTTP: &str = "skiff-mesh-http";
+pub(crate) const MESH_HTTP: &str = "skiff-mesh-http";
 /// The ALPN protocol name of a mesh connection that carries TCP traffic other than HTTP.
-pub const MESH_TCP: &str = "skiff-mesh-tcp";
+pub(crate) const MESH_TCP: &str = "skiff-mesh-tcp";
 
 static MESH_CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];

@@ -108,7 +108,7 @@ impl<'a> Guards<'a> {
     /// Returns whether the policies may treat the requests of one connection differently. If so,
     /// the proxy must parse and check each request. It must not relay the connection's bytes
     /// without parsing them.
-    pub fn judges_requests(self) -> bool {
+    pub(crate) fn judges_requests(self) -> bool {
         // A policy can set request headers from templates, and the application trusts these
         // headers. So such a policy must be applied to every request.
         let edits_requests =
@@ -123,7 +123,7 @@ impl<'a> Guards<'a> {
 
     /// Checks the client against the mutual TLS mode. This check is possible before the
     /// connection's protocol is known.
-    pub fn admit_connection(self, caller: &Caller<'_>) -> Result<(), Denial> {
+    pub(crate) fn admit_connection(self, caller: &Caller<'_>) -> Result<(), Denial> {
         match self.policy_requiring_mutual_tls() {
             Some(policy) if caller.identity.is_none() => Err(Denial::Plain(policy.name.clone())),
             _ => Ok(()),
