@@ -10,6 +10,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use axum::body::Body;
 use futures::future::BoxFuture;
@@ -18,6 +19,7 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use skiff_http::Pool;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
 
 use super::agent_connection::Agent;
 use super::tls_connection::TlsConnection;
@@ -29,6 +31,9 @@ const REPORTS_PER_NODE: usize = 3;
 /// All traces poll at the same moment. Without this limit, each of their logs would need a new
 /// connection, and all of them would reach the node's Docker at once.
 const CONCURRENT_LOGS_PER_NODE: usize = 2;
+/// After this time in the queue, a log is read without a turn. The wait counts against the trace's
+/// timeout, so a few slow logs would otherwise hide all other logs of their node.
+const MAX_WAIT_FOR_TURN: Duration = Duration::from_secs(1);
 
 /// A request extension for the log that a watched trace reads. The caller limits the time of the
 /// whole read.
@@ -68,7 +73,8 @@ pub(super) struct LogQueues(Mutex<HashMap<String, Weak<Semaphore>>>);
 
 impl LogQueues {
     /// Waits until few other logs of `node` are being read. Keep the result while reading a log.
-    pub(super) async fn wait_for_turn(&self, node: &str) -> Result<OwnedSemaphorePermit, ApiError> {
+    /// Returns `None` if no turn has become free in time. The caller then reads the log anyway.
+    pub(super) async fn wait_for_turn(&self, node: &str) -> Option<OwnedSemaphorePermit> {
         let queue = {
             let mut queues = self.0.lock();
             queues.get(node).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -78,7 +84,7 @@ impl LogQueues {
                 queue
             })
         };
-        queue.acquire_owned().await.map_err(internal)
+        timeout(MAX_WAIT_FOR_TURN, queue.acquire_owned()).await.ok()?.ok()
     }
 }
 
@@ -128,15 +134,27 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn logs_wait_only_for_other_logs_of_their_node() {
+    #[tokio::test]
+    async fn logs_wait_only_for_other_logs_of_their_node() {
         let queues = LogQueues::default();
-        let turn = |node| queues.wait_for_turn(node).now_or_never().map(Result::unwrap);
+        let turn = |node| queues.wait_for_turn(node).now_or_never().map(Option::unwrap);
         let mut turns = Vec::from_iter((0..CONCURRENT_LOGS_PER_NODE).map(|_| turn("a").unwrap()));
         assert!(turn("a").is_none());
         assert!(turn("b").is_some());
         turns.pop();
         assert!(turn("a").is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn logs_that_hang_delay_other_logs_only_briefly() {
+        let queues = LogQueues::default();
+        let mut hanging = Vec::new();
+        for _ in 0..CONCURRENT_LOGS_PER_NODE {
+            hanging.push(queues.wait_for_turn("a").await.unwrap());
+        }
+        let turn = timeout(MAX_WAIT_FOR_TURN * 2, queues.wait_for_turn("a")).await;
+        assert!(matches!(turn, Ok(None)), "{turn:?}");
+        drop(hanging);
     }
 
     #[test]

@@ -162,7 +162,7 @@ impl Streams {
         }
         let mut turn = None;
         let response = if request.extensions().get::<PolledLog>().is_some() {
-            turn = Some(self.log_queues.wait_for_turn(node).await?);
+            turn = self.log_queues.wait_for_turn(node).await;
             self.pool.get(&agent, &path).await?
         } else {
             let request = Request::get(path).body(Body::empty()).map_err(internal)?;
