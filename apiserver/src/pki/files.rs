@@ -1,5 +1,5 @@
 //! Reads and writes the files that contain keys and certificates. Each write is atomic, and private
-//! keys get the file mode 0600. See [`skiff_files`].
+//! keys get the file mode 0600. See [`skiff_util::files`].
 
 use std::{fs, io, os::unix::fs::DirBuilderExt, path::Path};
 

@@ -143,7 +143,7 @@ impl BodySource<'_> {
     }
 }
 
-/// The type of the functions in [`skiff_json`] that parse JSON bytes into a `Value`.
+/// The type of the functions in [`skiff_text::json`] that parse JSON bytes into a `Value`.
 pub(super) type JsonReader = fn(&[u8]) -> serde_json::Result<Value>;
 
 /// Parses a request body that contains an object of a built-in kind.

@@ -1,4 +1,4 @@
-//! Serves the dashboard, traces and state metrics. The crate `skiff_observability` computes their
+//! Serves the dashboard, traces and state metrics. The crate `skiff_diagnosis` computes their
 //! content.
 //!
 //! All authenticated users may request `/skiff/trace` and `/skiff/picture`. However, a request
