@@ -179,7 +179,7 @@ impl DevicePlugins {
                 state.expire_disconnected_plugins(Instant::now(), &self.built_in)
             });
             if let Err(error) = self.save_device_assignments().await {
-                warn!(error = error.to_string(), "cannot save the device assignments of plug-ins");
+                warn!(error = describe(&error), "cannot save the device assignments of plug-ins");
             }
             changed();
         }

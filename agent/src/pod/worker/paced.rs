@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
 use super::{JobResult, Worker};
+use crate::error::describe;
 use crate::pod::model::fields;
 use crate::runtime::State;
 use crate::slow_motion::{self, PodActionOutcome};
@@ -144,7 +145,7 @@ fn describe_job_result(result: &JobResult) -> PodActionOutcome {
         JobResult::Stop { result: Err(error), .. } => PodActionOutcome::Failed(error.to_string()),
         JobResult::Resize { result: Err(error), .. }
         | JobResult::Released(Err(error))
-        | JobResult::Cleaned(Err(error)) => PodActionOutcome::Failed(error.to_string()),
+        | JobResult::Cleaned(Err(error)) => PodActionOutcome::Failed(describe(error)),
         _ => PodActionOutcome::Changed(describe_node_changes(result)),
     }
 }
@@ -172,5 +173,18 @@ fn describe_node_changes(result: &JobResult) -> Vec<String> {
         JobResult::Released(_) => vec!["- sandbox and address".into()],
         JobResult::Cleaned(_) => vec!["- containers, sandbox, address and files".into()],
         _ => Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_job_is_described_with_its_cause() {
+        let error = anyhow::anyhow!("busy").context("cannot remove the pod's volumes");
+        let outcome = describe_job_result(&JobResult::Released(Err(error)));
+        let PodActionOutcome::Failed(message) = outcome else { panic!("the job did not fail") };
+        assert_eq!(message, "cannot remove the pod's volumes: busy");
     }
 }
