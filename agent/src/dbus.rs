@@ -15,7 +15,13 @@ pub(crate) async fn connect(address: Option<&str>) -> anyhow::Result<Connection>
         None => connection::Builder::system(),
     };
     let built = builder.method_timeout(REPLY_TIMEOUT).build();
-    built.await.context("cannot connect to the system bus (D-Bus)")
+    built.await.map_err(without_source).context("cannot connect to the system bus (D-Bus)")
+}
+
+/// Keeps only the text of a D-Bus error. That text already includes the error's source, so a chain
+/// of errors would show the cause twice.
+pub(crate) fn without_source(error: zbus::Error) -> anyhow::Error {
+    anyhow::Error::msg(error)
 }
 
 /// Starts a private `dbus-daemon` for tests.
@@ -53,5 +59,20 @@ pub(crate) mod testing {
             let _ = self.daemon.kill();
             let _ = self.daemon.wait();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_of_the_bus_is_shown_once() {
+        let refusal = zbus::fdo::Error::AccessDenied("not allowed".to_owned());
+        let error = without_source(refusal.into()).context("cannot delay shutdowns");
+        assert_eq!(
+            format!("{error:#}"),
+            "cannot delay shutdowns: org.freedesktop.DBus.Error.AccessDenied: not allowed"
+        );
     }
 }

@@ -46,7 +46,9 @@ impl Systemd {
         let mut unit_properties = systemd_properties_for_limits(limits, unified);
         if self.is_active(slice).await {
             let set = self.manager.call("SetUnitProperties", &(slice, true, unit_properties)).await;
-            return set.with_context(|| format!("systemd cannot update the limits of {slice}"));
+            return set
+                .map_err(dbus::without_source)
+                .with_context(|| format!("systemd cannot update the limits of {slice}"));
         }
         unit_properties.extend([
             ("Description", Variant::from(format!("Pod {uid} of Skiff"))),
@@ -82,13 +84,14 @@ impl Systemd {
         B: serde::Serialize + zbus::DynamicType,
     {
         let failed = || format!("the systemd call {method} failed for {slice}");
-        let mut finished_jobs =
-            self.manager.receive_signal("JobRemoved").await.with_context(failed)?;
-        let _: () = self.manager.call("Subscribe", &()).await.with_context(failed)?;
+        let signals = self.manager.receive_signal("JobRemoved").await;
+        let mut finished_jobs = signals.map_err(dbus::without_source).with_context(failed)?;
+        let subscribed: zbus::Result<()> = self.manager.call("Subscribe", &()).await;
+        subscribed.map_err(dbus::without_source).with_context(failed)?;
         let reply: Result<OwnedObjectPath, zbus::Error> = self.manager.call(method, body).await;
         let job = match reply {
             Err(error) if is_no_such_unit(&error) => return Ok(()),
-            reply => reply.with_context(failed)?,
+            reply => reply.map_err(dbus::without_source).with_context(failed)?,
         };
         let wait = async {
             while let Some(message) = finished_jobs.next().await {

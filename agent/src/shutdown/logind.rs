@@ -75,7 +75,8 @@ impl Logind {
     /// closed.
     pub(crate) async fn delay_shutdowns(&self) -> anyhow::Result<OwnedFd> {
         let what = ("shutdown", "skiff", "Pods have to end in order", "delay");
-        self.manager.call("Inhibit", &what).await.context("cannot delay shutdowns")
+        let lock = self.manager.call("Inhibit", &what).await;
+        lock.map_err(dbus::without_source).context("cannot delay shutdowns")
     }
 
     /// Makes logind reload its settings, by having systemd send it SIGHUP.
@@ -88,7 +89,8 @@ impl Logind {
         )
         .await?;
         let whom = ("systemd-logind.service", "all", Signal::SIGHUP as i32);
-        systemd.call("KillUnit", &whom).await.context("cannot make logind reload its settings")
+        let signalled = systemd.call("KillUnit", &whom).await;
+        signalled.map_err(dbus::without_source).context("cannot make logind reload its settings")
     }
 }
 
