@@ -6,8 +6,6 @@
 //!
 //! Left out: the search for unknown fields, which the module `shapes` does in the original JSON.
 
-mod decode;
-
 pub(crate) mod gateway;
 pub(crate) mod ingress;
 pub(crate) mod istio;
@@ -21,9 +19,10 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::Value;
 use skiff_api::conditions::Condition;
-use skiff_gateway_dataplane::table::{ConfigResult, invalid};
-
-pub(crate) use self::decode::{Decode, WrongType, decode, decode_and_check};
+use skiff_gateway_dataplane::table::ConfigResult;
+pub(crate) use skiff_gateway_dataplane::table::decode::{
+    Decode, WrongType, decode, decode_and_check, fail_on_wrong_type, quoted,
+};
 
 /// Labels, annotations, or another map of strings.
 pub(crate) type StringMap = BTreeMap<String, String>;
@@ -142,15 +141,38 @@ impl Condition for StatusCondition {
     }
 }
 
-/// Fails with the first of `wrong_types`, if there is one.
-pub(crate) fn fail_on_wrong_type(wrong_types: &[WrongType]) -> ConfigResult<()> {
-    match wrong_types.first() {
-        Some(wrong_type) => Err(invalid!("{wrong_type}; correct this field")),
-        None => Ok(()),
-    }
-}
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
 
-/// Returns `text` in quotes for a message, as it is written in JSON.
-pub(crate) fn quoted(text: &str) -> String {
-    Value::from(text).to_string()
+    use super::*;
+    use crate::resources::route::RouteSpec;
+
+    #[test]
+    fn null_is_the_same_as_a_missing_field() {
+        let rule = json!({"name": null, "timeouts": null, "backendRefs": [{"port": null}]});
+        let json = json!({"hostnames": null, "rules": [rule]});
+        let (spec, wrong_types) = decode_and_check::<RouteSpec>(&json, "spec");
+        assert!(wrong_types.is_empty(), "{wrong_types:?}");
+        assert!(spec.hostnames.is_empty());
+        assert_eq!(spec.rules[0].name, None);
+        assert_eq!(spec.rules[0].backend_refs[0].port, None);
+    }
+
+    #[test]
+    fn a_wrong_type_is_named_and_spares_the_other_fields() {
+        let rule = json!({"backendRefs": [{"name": "web", "port": 70_000}], "filters": "none"});
+        let json = json!({"hostnames": ["a.test", true], "rules": [rule]});
+        let (spec, wrong_types) = decode_and_check::<RouteSpec>(&json, "spec");
+        assert_eq!(
+            Vec::from_iter(wrong_types.iter().map(WrongType::to_string)),
+            [
+                "spec.hostnames[1] cannot be true",
+                "spec.rules[0].backendRefs[0].port cannot be the number 70000",
+                "spec.rules[0].filters cannot be a string",
+            ]
+        );
+        assert_eq!(spec.hostnames[0], "a.test");
+        assert_eq!(spec.rules[0].backend_refs[0].name, "web");
+    }
 }

@@ -8,8 +8,8 @@ use super::{Object, Reference, StringMap};
 pub(crate) type TrafficPolicy = Object<TrafficPolicySpec>;
 pub(crate) type BackendTlsPolicy = Object<BackendTlsPolicySpec>;
 
-/// The fields that decide where a TrafficPolicy applies. The data plane compiles the policy's rules
-/// from the JSON, in [`skiff_gateway_dataplane::table::policy::translate()`].
+/// The fields that decide where a TrafficPolicy applies. The data plane decodes the policy's rules
+/// itself, in [`skiff_gateway_dataplane::table::policy::translate()`].
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct TrafficPolicySpec {

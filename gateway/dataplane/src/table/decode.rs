@@ -4,7 +4,7 @@
 //! broken object, the gateway must still know the object's hosts and targets. So this decoder gives
 //! such a field an empty value, records the field, and continues.
 //!
-//! A `null` is never wrong. It means the same as a missing field.
+//! A `null` means the same as a missing field, except in the rules of a TrafficPolicy.
 
 use std::cell::RefCell;
 
@@ -13,15 +13,17 @@ use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
 use serde::forward_to_deserialize_any;
 use serde_json::{Error, Value};
 
+use super::{ConfigResult, invalid};
+
 /// A type that this module can decode. A struct also needs the attribute `#[serde(default)]`.
-pub(crate) trait Decode: DeserializeOwned + Default {}
+pub trait Decode: DeserializeOwned + Default {}
 
 impl<T: DeserializeOwned + Default> Decode for T {}
 
 /// A field whose value does not fit its type, such as a string in the place of a list.
 #[derive(Debug, thiserror::Error)]
 #[error("{path} cannot be {found}")]
-pub(crate) struct WrongType {
+pub struct WrongType {
     path: String,
     found: String,
 }
@@ -29,21 +31,47 @@ pub(crate) struct WrongType {
 impl WrongType {
     /// Describes the field in the form that the messages about unknown fields use. The text starts
     /// with the field's path.
-    pub(crate) fn to_unknown_field(&self) -> String {
+    pub fn to_unknown_field(&self) -> String {
         format!("{} as {}", self.path, self.found)
     }
 }
 
 /// Decodes `value`. Use it if a field with the wrong type may count as an empty field.
-pub(crate) fn decode<T: Decode>(value: &Value) -> T {
+pub fn decode<T: Decode>(value: &Value) -> T {
     decode_and_check(value, "").0
 }
 
 /// Decodes `value`, and also returns the fields that have the wrong type. `path` is the place of
 /// `value` in its object, such as `spec`.
-pub(crate) fn decode_and_check<T: Decode>(value: &Value, path: &str) -> (T, Vec<WrongType>) {
+pub fn decode_and_check<T: Decode>(value: &Value, path: &str) -> (T, Vec<WrongType>) {
+    decode_root(value, path, Null::IsMissing)
+}
+
+/// Decodes `value`, and fails if a field has the wrong type. A `null` is wrong too, unless the
+/// field takes any JSON, because an access rule without that field could admit more clients.
+pub(crate) fn decode_strictly<T: Decode>(value: &Value, path: &str) -> ConfigResult<T> {
+    let (decoded, wrong_types) = decode_root(value, path, Null::IsWrong);
+    fail_on_wrong_type(&wrong_types)?;
+    Ok(decoded)
+}
+
+/// Fails with the first of `wrong_types`, if there is one.
+pub fn fail_on_wrong_type(wrong_types: &[WrongType]) -> ConfigResult<()> {
+    match wrong_types.first() {
+        Some(wrong_type) => Err(invalid!("{wrong_type}; correct this field")),
+        None => Ok(()),
+    }
+}
+
+/// Returns `text` in quotes for a message, as it is written in JSON.
+pub fn quoted(text: &str) -> String {
+    Value::from(text).to_string()
+}
+
+fn decode_root<T: Decode>(value: &Value, path: &str, null: Null) -> (T, Vec<WrongType>) {
     let wrong_types = RefCell::new(Vec::new());
-    let root = Field { value, parent: None, step: Step::Name(path), wrong_types: &wrong_types };
+    let root =
+        Field { value, parent: None, step: Step::Name(path), null, wrong_types: &wrong_types };
     let decoded = T::deserialize(root).unwrap_or_else(|_| {
         root.record_wrong_type();
         T::default()
@@ -57,7 +85,15 @@ struct Field<'a> {
     value: &'a Value,
     parent: Option<&'a Field<'a>>,
     step: Step<'a>,
+    null: Null,
     wrong_types: &'a RefCell<Vec<WrongType>>,
+}
+
+/// The meaning of a `null`.
+#[derive(Clone, Copy, PartialEq)]
+enum Null {
+    IsMissing,
+    IsWrong,
 }
 
 /// The last part of a field's path.
@@ -69,7 +105,13 @@ enum Step<'a> {
 
 impl Field<'_> {
     fn child<'b>(&'b self, step: Step<'b>, value: &'b Value) -> Field<'b> {
-        Field { value, parent: Some(self), step, wrong_types: self.wrong_types }
+        Field { value, parent: Some(self), step, null: self.null, wrong_types: self.wrong_types }
+    }
+
+    fn counts_as_missing(&self) -> bool {
+        // Callers pass a missing spec as a `null` at the root.
+        let is_root = self.parent.is_none();
+        self.value.is_null() && (is_root || self.null == Null::IsMissing)
     }
 
     fn items(&self) -> impl Iterator<Item = Field<'_>> {
@@ -90,7 +132,7 @@ impl Field<'_> {
     /// Returns `converted`, which is the field's value as the expected type. If the conversion has
     /// failed, the field is recorded.
     fn checked<T>(&self, converted: Option<T>) -> Option<T> {
-        if converted.is_none() && !self.value.is_null() {
+        if converted.is_none() && !self.counts_as_missing() {
             self.record_wrong_type();
         }
         converted
@@ -150,7 +192,7 @@ impl<'de> Deserializer<'de> for Field<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        if self.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
+        if self.counts_as_missing() { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -190,41 +232,5 @@ impl<'de> IntoDeserializer<'de, Error> for Field<'_> {
 
     fn into_deserializer(self) -> Self {
         self
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::resources::route::RouteSpec;
-
-    #[test]
-    fn null_is_the_same_as_a_missing_field() {
-        let rule = json!({"name": null, "timeouts": null, "backendRefs": [{"port": null}]});
-        let json = json!({"hostnames": null, "rules": [rule]});
-        let (spec, wrong_types) = decode_and_check::<RouteSpec>(&json, "spec");
-        assert!(wrong_types.is_empty(), "{wrong_types:?}");
-        assert!(spec.hostnames.is_empty());
-        assert_eq!(spec.rules[0].name, None);
-        assert_eq!(spec.rules[0].backend_refs[0].port, None);
-    }
-
-    #[test]
-    fn a_wrong_type_is_named_and_spares_the_other_fields() {
-        let rule = json!({"backendRefs": [{"name": "web", "port": 70_000}], "filters": "none"});
-        let json = json!({"hostnames": ["a.test", true], "rules": [rule]});
-        let (spec, wrong_types) = decode_and_check::<RouteSpec>(&json, "spec");
-        assert_eq!(
-            Vec::from_iter(wrong_types.iter().map(WrongType::to_string)),
-            [
-                "spec.hostnames[1] cannot be true",
-                "spec.rules[0].backendRefs[0].port cannot be the number 70000",
-                "spec.rules[0].filters cannot be a string",
-            ]
-        );
-        assert_eq!(spec.hostnames[0], "a.test");
-        assert_eq!(spec.rules[0].backend_refs[0].name, "web");
     }
 }

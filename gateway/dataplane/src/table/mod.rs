@@ -6,6 +6,7 @@
 
 mod backend;
 mod clients;
+pub mod decode;
 mod destination;
 mod dialler;
 mod endpoints;

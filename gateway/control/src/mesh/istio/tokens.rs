@@ -80,7 +80,10 @@ fn translate_jwt_rule(
     isolation: &NamespaceIsolation,
     rule: &JwtRule,
 ) -> ConfigResult<Policy> {
-    let mut jwt = json!({"issuer": rule.issuer, "audiences": rule.audiences});
+    let mut jwt = json!({"audiences": rule.audiences});
+    if let Some(issuer) = &rule.issuer {
+        jwt.put(&["issuer"], issuer.as_str());
+    }
     match (&rule.jwks_uri, &rule.jwks) {
         (Some(url), None) => jwt.put(&["jwksURL"], url.as_str()),
         (None, Some(_)) => jwt.put(&["configMapRef", "name"], "jwks"),

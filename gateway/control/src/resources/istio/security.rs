@@ -90,7 +90,7 @@ pub(crate) struct RequestAuthenticationSpec {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct JwtRule {
     pub(crate) issuer: Option<String>,
-    pub(crate) audiences: Option<Vec<String>>,
+    pub(crate) audiences: Vec<String>,
     pub(crate) jwks_uri: Option<String>,
     pub(crate) jwks: Option<String>,
     pub(crate) forward_original_token: Option<bool>,

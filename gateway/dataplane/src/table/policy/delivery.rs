@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-
-use super::translate::{optional_field, parse_duration, saturating_u32, str_or_empty};
+use super::spec::{ConnectionPoolSpec, LoadBalancerSpec, OutlierDetectionSpec, PolicySpec};
+use super::translate::{optional_field, parse_duration, saturating_u32};
 use crate::table::{ConfigResult, Dialler, Template};
 
 /// The settings for load balancing, buffering and failover. If several policies set the same field,
@@ -134,20 +133,29 @@ impl Default for Ejection {
 impl Delivery {
     /// Parses the fields of a TrafficPolicy that control how requests are sent to a backend, such
     /// as load balancing and the timeout. `spec` is the policy's whole spec.
-    pub(super) fn from_spec(spec: &Value) -> ConfigResult<Self> {
+    pub(super) fn from_spec(spec: &PolicySpec) -> ConfigResult<Self> {
+        let budget_percent = spec.retry.as_ref().and_then(|retry| retry.budget_percent);
         Ok(Self {
-            balance: optional_field(spec, "loadBalancer", parse_load_balancer)?,
-            ejection: optional_field(spec, "outlierDetection", parse_outlier_detection)?,
-            retry_budget_percent: saturating_u32(&spec["retry"]["budgetPercent"]),
-            timeout: optional_field(spec, "timeout", parse_duration)?,
-            pool: spec.get("connectionPool").map(parse_connection_pool),
+            balance: optional_field(
+                "loadBalancer",
+                spec.load_balancer.as_ref(),
+                parse_load_balancer,
+            )?,
+            ejection: optional_field(
+                "outlierDetection",
+                spec.outlier_detection.as_ref(),
+                parse_outlier_detection,
+            )?,
+            retry_budget_percent: budget_percent.map(saturating_u32),
+            timeout: optional_field("timeout", spec.timeout.as_deref(), parse_duration)?,
+            pool: spec.connection_pool.as_ref().map(parse_connection_pool),
             ..Self::default()
         })
     }
 }
 
-fn parse_load_balancer(spec: &Value) -> ConfigResult<Balance> {
-    match (str_or_empty(&spec["type"]), spec["key"].as_str()) {
+fn parse_load_balancer(spec: &LoadBalancerSpec) -> ConfigResult<Balance> {
+    match (spec.type_.as_str(), spec.key.as_deref()) {
         ("RoundRobin", None) => Ok(Balance::RoundRobin),
         ("LeastRequest", None) => Ok(Balance::LeastRequest),
         ("Random", None) => Ok(Balance::Random),
@@ -157,23 +165,25 @@ fn parse_load_balancer(spec: &Value) -> ConfigResult<Balance> {
     }
 }
 
-fn parse_outlier_detection(spec: &Value) -> ConfigResult<Ejection> {
+fn parse_outlier_detection(spec: &OutlierDetectionSpec) -> ConfigResult<Ejection> {
     let default = Ejection::default();
+    let duration = optional_field("ejectFor", spec.eject_for.as_deref(), parse_duration)?;
     Ok(Ejection {
-        consecutive_failures: saturating_u32(&spec["consecutiveFailures"])
-            .unwrap_or(default.consecutive_failures),
-        duration: optional_field(spec, "ejectFor", parse_duration)?.unwrap_or(default.duration),
-        max_percent: saturating_u32(&spec["maxPercent"]).unwrap_or(default.max_percent).min(100),
-        only_gateway_errors: spec["onlyGatewayErrors"] == true,
+        consecutive_failures: spec
+            .consecutive_failures
+            .map_or(default.consecutive_failures, saturating_u32),
+        duration: duration.unwrap_or(default.duration),
+        max_percent: spec.max_percent.map_or(default.max_percent, saturating_u32).min(100),
+        only_gateway_errors: spec.only_gateway_errors,
     })
 }
 
-fn parse_connection_pool(spec: &Value) -> ConnectionPool {
-    let limit = |name: &str| saturating_u32(&spec[name]).filter(|&limit| limit > 0);
+fn parse_connection_pool(spec: &ConnectionPoolSpec) -> ConnectionPool {
+    let limit = |number: Option<u64>| number.map(saturating_u32).filter(|&limit| limit > 0);
     ConnectionPool {
-        max_connections: limit("maxConnections"),
-        max_pending: limit("maxPending"),
-        max_requests: limit("maxRequests"),
-        max_requests_per_connection: limit("maxRequestsPerConnection"),
+        max_connections: limit(spec.max_connections),
+        max_pending: limit(spec.max_pending),
+        max_requests: limit(spec.max_requests),
+        max_requests_per_connection: limit(spec.max_requests_per_connection),
     }
 }

@@ -2,6 +2,7 @@
 //! a backend. They are built from annotations, from Istio's kinds, or from a TrafficPolicy. The
 //! module `filters` enforces them.
 
+mod spec;
 mod translate;
 
 mod access;

@@ -7,7 +7,8 @@ use http::{HeaderName, Method, StatusCode};
 use serde_json::{Value, json};
 
 use super::BodyTemplate;
-use super::translate::{editable_header_name, optional_field, str_or_empty, string_list};
+use super::spec::{FromXmlSpec, MessageSpec};
+use super::translate::{editable_header_name, optional_field};
 use crate::message::xml;
 use crate::table::{ConfigResult, Template, invalid};
 
@@ -42,10 +43,10 @@ pub struct FixedResponse {
 }
 
 impl MessageTransform {
-    pub(super) fn from_request_spec(spec: &Value) -> ConfigResult<Self> {
+    pub(super) fn from_request_spec(spec: &MessageSpec) -> ConfigResult<Self> {
         let transform = Self::parse_header_and_body_templates(spec, false)?;
-        let method = optional_field(spec, "method", |name| {
-            str_or_empty(name).parse::<Method>().map_err(|error| invalid!("{error}"))
+        let method = optional_field("method", spec.method.as_deref(), |name| {
+            name.parse::<Method>().map_err(|error| invalid!("{error}"))
         })?;
         let is_soap = transform.body.as_ref().is_some_and(BodyTemplate::is_soap);
         Ok(Self { method: method.or(is_soap.then_some(Method::POST)), ..transform })
@@ -53,17 +54,17 @@ impl MessageTransform {
 
     /// Parses the field `response` of a TrafficPolicy. `request` is the request transform of the
     /// same policy.
-    pub(super) fn from_response_spec(spec: &Value, request: &Self) -> ConfigResult<Self> {
+    pub(super) fn from_response_spec(spec: &MessageSpec, request: &Self) -> ConfigResult<Self> {
         let sends_xml = matches!(request.body, Some(BodyTemplate::Xml(..)));
-        let has = |name: &str| spec.get(name).is_some();
         let mut transform = Self::parse_header_and_body_templates(
             spec,
-            has("fault") || (sends_xml && has("body")),
+            spec.fault.is_some() || (sends_xml && spec.body.is_some()),
         )?;
         if transform.from_xml.is_some() {
             let default = BodyTemplate::parse_json(&json!({"error": "$body"}))?;
             transform.fault =
-                optional_field(spec, "fault", BodyTemplate::parse_json)?.or(Some(default));
+                optional_field("fault", spec.fault.as_ref(), BodyTemplate::parse_json)?
+                    .or(Some(default));
             transform.expects_envelope = request.body.as_ref().is_some_and(BodyTemplate::is_soap);
         }
         Ok(transform)
@@ -75,21 +76,20 @@ impl MessageTransform {
         (!is_empty).then(|| Arc::new(self))
     }
 
-    fn parse_header_and_body_templates(spec: &Value, is_xml: bool) -> ConfigResult<Self> {
+    fn parse_header_and_body_templates(spec: &MessageSpec, is_xml: bool) -> ConfigResult<Self> {
         let mut headers = Vec::new();
-        for (name, value) in spec["headers"].as_object().into_iter().flatten() {
-            headers.push((editable_header_name(name)?, Template::parse(str_or_empty(value))?));
+        for (name, value) in &spec.headers {
+            headers.push((editable_header_name(name)?, Template::parse(value)?));
         }
-        let from_xml = (is_xml || spec.get("fromXML").is_some()).then(|| {
-            let [lists, numbers, booleans] =
-                ["lists", "numbers", "booleans"].map(|name| string_list(&spec["fromXML"][name]));
-            xml::JsonTypeHints { lists, numbers, booleans }
-        });
+        let from_xml = match &spec.from_xml {
+            Some(hints) => Some(json_type_hints(hints)),
+            None => is_xml.then(|| json_type_hints(&FromXmlSpec::default())),
+        };
         let bodies = (
-            optional_field(spec, "body", BodyTemplate::parse_json)?,
-            optional_field(spec, "xml", |xml| BodyTemplate::parse_xml(str_or_empty(xml)))?,
-            optional_field(spec, "text", |plain| {
-                BodyTemplate::parse_text(str_or_empty(plain), declared_content_type(spec))
+            optional_field("body", spec.body.as_ref(), BodyTemplate::parse_json)?,
+            optional_field("xml", spec.xml.as_deref(), BodyTemplate::parse_xml)?,
+            optional_field("text", spec.text.as_deref(), |plain| {
+                BodyTemplate::parse_text(plain, declared_content_type(spec))
             })?,
         );
         let body = match bodies {
@@ -99,15 +99,13 @@ impl MessageTransform {
             (only, None, None) | (None, only, None) | (None, None, only) => only,
             _ => return Err("set only one of body, xml and text".into()),
         };
-        let source = spec.to_string();
-        let ignores_body =
-            from_xml.is_none() && !source.contains("$body") && !source.contains("${body");
+        let ignores_body = from_xml.is_none() && !uses_body_variable(spec);
         Ok(Self { headers, body, from_xml, ignores_body, ..Self::default() })
     }
 }
 
 impl FixedResponse {
-    pub(super) fn from_spec(spec: &Value) -> ConfigResult<Self> {
+    pub(super) fn from_spec(spec: &MessageSpec) -> ConfigResult<Self> {
         let mut content = MessageTransform {
             keeps_literal_dollar_amounts: true,
             ..MessageTransform::parse_header_and_body_templates(spec, false)?
@@ -116,14 +114,14 @@ impl FixedResponse {
         // A JSON template would send the string in quotes and escape its variables for JSON. So
         // parse it as a text template instead, unless the response is JSON and the string is just
         // one variable.
-        if let Some(page) = spec["body"].as_str() {
+        if let Some(page) = spec.body.as_ref().and_then(Value::as_str) {
             let declared = declared_content_type(spec);
             let is_json = declared.is_empty() || declared.contains("json");
             if !is_json || Template::parse(page)?.only_variable().is_none() {
                 content.body = Some(BodyTemplate::parse_text(page, declared)?);
             }
         }
-        let status = match spec["status"].as_u64().unwrap_or(200) {
+        let status = match spec.status.unwrap_or(200) {
             code @ (204 | 205 | 304) if content.body.is_some() => {
                 return Err(invalid!(
                     "status {code} allows no body; remove the body or choose another status"
@@ -136,10 +134,23 @@ impl FixedResponse {
     }
 }
 
+fn json_type_hints(spec: &FromXmlSpec) -> xml::JsonTypeHints {
+    xml::JsonTypeHints {
+        lists: spec.lists.clone(),
+        numbers: spec.numbers.clone(),
+        booleans: spec.booleans.clone(),
+    }
+}
+
+fn uses_body_variable(spec: &MessageSpec) -> bool {
+    let json = spec.body.as_ref().map(Value::to_string);
+    let mut templates = spec.headers.values().chain(&json).chain(&spec.xml).chain(&spec.text);
+    templates.any(|text| text.contains("$body") || text.contains("${body"))
+}
+
 /// Returns the `Content-Type` that the template's headers set, or an empty string. If the header
 /// appears with several spellings, the last one counts, because that one is sent.
-fn declared_content_type(spec: &Value) -> &str {
-    let mut headers = spec["headers"].as_object().into_iter().flatten();
-    let header = headers.rfind(|(name, _)| name.eq_ignore_ascii_case("content-type"));
-    header.map_or("", |(_, value)| str_or_empty(value))
+fn declared_content_type(spec: &MessageSpec) -> &str {
+    let header = spec.headers.iter().rfind(|(name, _)| name.eq_ignore_ascii_case("content-type"));
+    header.map_or("", |(_, value)| value.as_str())
 }
