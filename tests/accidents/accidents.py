@@ -2,7 +2,7 @@
 
 import re
 
-from cluster import (
+from .cluster import (
     DATA,
     DEFAULT,
     INSTALL,
@@ -12,10 +12,10 @@ from cluster import (
     secrets_on,
     serves,
 )
-from machines import Machine, each, eventually
-from new_keys import lost_key, stolen_master
-from uninstall import uninstall
-from user import User, advice_in
+from .machines import Machine, each, eventually
+from .new_keys import lost_key, stolen_master
+from .uninstall import uninstall
+from .user import User, advice_in
 
 
 def damage(machine: Machine, user: User) -> None:

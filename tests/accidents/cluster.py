@@ -13,7 +13,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from machines import MORNING, Machine, Room, each, eventually, note
+from .machines import MORNING, Machine, Room, each, eventually, note
 
 DATA = "/var/lib/skiff"
 DEFAULT = "/api/v1/namespaces/default"

@@ -3,8 +3,8 @@
 import shutil
 from pathlib import Path
 
-from cluster import Cluster, request
-from machines import Machine, eventually
+from .cluster import Cluster, request
+from .machines import Machine, eventually
 
 
 class Guest:

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 
+from harness import commands, waiting
+
 NETWORK = "172.30.13"
 # Seconds for a command, and for anything that a step waits for.
 PATIENCE = 90
@@ -28,21 +30,12 @@ def note(text: str) -> None:
 
 
 def host(script: str) -> str:
-    return subprocess.run(["bash", "-ec", script], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+    return commands.run("bash", "-ec", script).strip()
 
 
 def eventually[T](what: str, check: Callable[[], T]) -> T:
     """Repeats `check` until it passes its assertions and returns something true."""
-    deadline = time.monotonic() + PATIENCE
-    while True:
-        try:
-            result = check()
-            assert result, f"the check gives {result!r}"
-            return result
-        except (AssertionError, OSError, LookupError) as error:
-            if time.monotonic() > deadline:
-                raise AssertionError(f"waited {PATIENCE} s for {what}: {error}") from None
-        time.sleep(0.5)
+    return waiting.eventually(what, check, seconds=PATIENCE, pause=0.5, tolerates=(AssertionError, OSError, LookupError))
 
 
 def each[T](machines: Iterable[Machine], action: Callable[[Machine], T]) -> list[T]:
@@ -185,9 +178,8 @@ class Machine:
         assert self.process, f"{self} is off"
         enter = ["nsenter", "--all", "--target", str(self.init), "env", "-i", "-C", "/root", "HOME=/root", f"PATH={PATH}"]
         words = [*enter, "timeout", "--signal=KILL", str(limit), "bash", "-ec", script]
-        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        done = subprocess.run(words, **pipes, text=True, errors="replace", check=False)
-        return Said(done.returncode, done.stdout.strip())
+        result = commands.attempt(*words, stderr=subprocess.STDOUT)
+        return Said(result.code, result.stdout.strip())
 
     def sh(self, script: str) -> str:
         said = self.run(script)

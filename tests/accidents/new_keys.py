@@ -4,7 +4,7 @@ import json
 import re
 import ssl
 
-from cluster import (
+from .cluster import (
     DATA,
     INSTALL,
     Backup,
@@ -17,9 +17,9 @@ from cluster import (
     secrets_on,
     send,
 )
-from guest import Guest
-from machines import Machine, each
-from user import User
+from .guest import Guest
+from .machines import Machine, each
+from .user import User
 
 
 def lost_key(cluster: Cluster, user: User) -> None:

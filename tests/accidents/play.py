@@ -1,22 +1,25 @@
-"""Plays a user who has accidents on three machines, by seed. README.md describes the suite."""
+"""Plays one seed: python -m accidents.play SEED RELEASED_PROGRAM CGROUP [STEP...]
 
-import argparse
+test_accidents.py starts this program as process 1 of new namespaces, so that the machines end with it.
+"""
+
 import os
 import random
 import signal
-import subprocess
 import sys
-import time
-import traceback
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from accidents import ACCIDENTS
-from cluster import Cluster
-from machines import Machine, Room, each, eventually, note, remove_cgroups
-from slips import EVENTS, SLIPS, founders_image
-from user import User
+from harness.settings import SKIFF, TARGET
+
+from .accidents import ACCIDENTS
+from .cluster import Cluster
+from .machines import Machine, Room, each, note
+from .slips import EVENTS, SLIPS, founders_image
+from .user import User
+
+RESULTS = TARGET / "accidents"
+IMAGE = RESULTS / "image"
 
 Step = Callable[[Cluster, User], None]
 STEPS: dict[str, Step] = {step.__name__: step for step in ACCIDENTS + SLIPS + EVENTS}
@@ -59,54 +62,14 @@ def play(room: Room, seed: int, steps: list[Step]) -> None:
         assert "panicked" not in journal.read_text(), f"{journal} has a panic"
 
 
-def run_apart(options: argparse.Namespace, seed: int) -> bool:
-    """Runs one seed in namespaces of its own, and reports the result."""
-    results, cgroup, began = options.results / str(seed), f"skiff-accidents-{os.getpid()}-{seed}", time.monotonic()
-    results.mkdir(parents=True, exist_ok=True)
-    for journal in results.glob("*.journal"):
-        journal.unlink()
-    print(f"seed {seed}: {','.join(step.__name__ for step in plan(seed, options.only))}; log in {results}/log", flush=True)
-    unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-    with (results / "log").open("w") as log:
-        words = [*unshare, sys.executable, "-B", *sys.argv, "--seed", str(seed), "--cgroup", cgroup]
-        failed = subprocess.run(words, stdout=log, stderr=log, check=False).returncode
-    eventually("the machines' end", lambda: remove_cgroups(f"{cgroup}-*") or True)
-    reason = (results / "log").read_text().rpartition("FAILED")[2][-2000:].rstrip() if failed else ""
-    print(f"seed {seed} {'FAILED' if failed else 'passed'} after {time.monotonic() - began:.0f} s{reason}", flush=True)
-    return not failed
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    for flag in ["--skiff", "--released", "--image", "--results"]:
-        parser.add_argument(flag, type=lambda text: Path(text).resolve(), required=True)
-    parser.add_argument("--seed", type=int, default=random.randrange(10, 1_000_000))
-    parser.add_argument("--seeds", type=int, default=1)
-    parser.add_argument("--jobs", type=int, default=2)
-    parser.add_argument("--only", type=lambda text: text.split(","), default=[])
-    parser.add_argument("--cgroup", help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    if unknown := set(options.only) - STEPS.keys():
-        parser.error(f"there is no step {min(unknown)}; choose among {', '.join(STEPS)}")
-    if os.geteuid():
-        parser.error("run as root: machines need namespaces and mounts")
-    if not options.cgroup:
-        with ThreadPoolExecutor(options.jobs) as pool:
-            passed = list(pool.map(lambda seed: run_apart(options, seed), range(options.seed, options.seed + options.seeds)))
-        return int(not all(passed))
-    assert os.getpid() == 1, "a seed needs its own namespaces; omit --cgroup"
+def main(seed: str, released: str, cgroup: str, *only: str) -> None:
+    assert os.getpid() == 1, "a seed needs namespaces of its own; run `scripts/pytest -m accidents`"
     # The kernel ends the machines with this process. A power cut would wait for ever for the interrupted command.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: os._exit(1))
-    room = Room(options.image, options.skiff, options.released, options.results / str(options.seed), options.cgroup)
-    try:
-        play(room, options.seed, plan(options.seed, options.only))
-    except AssertionError as error:
-        traceback.print_exc()
-        note(f"FAILED: {error}")
-        return 1
-    return 0
+    room = Room(IMAGE, SKIFF.resolve(), Path(released).resolve(), RESULTS / seed, cgroup)
+    play(room, int(seed), plan(int(seed), list(only)))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main(*sys.argv[1:])

@@ -3,7 +3,7 @@
 import dataclasses
 import re
 
-from cluster import (
+from .cluster import (
     DATA,
     DEFAULT,
     INSTALL,
@@ -13,8 +13,8 @@ from cluster import (
     secrets_on,
     serves,
 )
-from machines import Machine, each, eventually
-from user import User, advice_in
+from .machines import Machine, each, eventually
+from .user import User, advice_in
 
 
 def uninstall_in_turn(cluster: Cluster, user: User) -> None:

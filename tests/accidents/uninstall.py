@@ -1,9 +1,9 @@
 """A plain `skiff uninstall`, followed by the installation that it advises. The step begins and ends with three healthy masters."""
 
-from cluster import DATA, INSTALL, Cluster, check_objects, members, objects_on, serves
-from guest import Guest
-from machines import Machine
-from user import User, advice_in
+from .cluster import DATA, INSTALL, Cluster, check_objects, members, objects_on, serves
+from .guest import Guest
+from .machines import Machine
+from .user import User, advice_in
 
 
 def uninstall(cluster: Cluster, user: User) -> None:

@@ -3,8 +3,8 @@
 import random
 import re
 
-from cluster import DATA, Backup, Cluster, serves
-from machines import Machine, Said, each, eventually, note
+from .cluster import DATA, Backup, Cluster, serves
+from .machines import Machine, Said, each, eventually, note
 
 # These change nothing, only supply a capital, or manage access instead of repairing a master.
 SIDE_COMMANDS = re.compile(r"skiff (status|check|member list|token |user )|--list")

@@ -1,19 +1,19 @@
 """A lab of two nodes, with the means to run writers, to make backups and to observe pauses."""
 
 import json
-import os
-import signal
 import subprocess
-import time
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any, override
 
-from lab import STOP_SIGNALS, Lab
-from wire import PATIENCE, SLOWDOWN
+from harness.commands import Result, Word, finish, run
+from harness.lab import Lab, Object
+from harness.preparation import prepare
+from harness.settings import PATIENCE, SLOWDOWN, TARGET
 
 HERE = Path(__file__).resolve().parent
-TARGET = HERE.parents[1] / "target"
-SKIFF = Path(os.environ.get("SKIFF") or TARGET / "release/skiff").absolute()
+RESULTS = TARGET / "backups"
 # This image has PostgreSQL with pgbench, Redis, and Python with modules for SQLite and Redis.
 IMAGE = "skiff-test/scenes:v1"
 # The probe for the programs of in_pods/. A TCP probe would not do, because the kernel answers it for a paused pod.
@@ -21,23 +21,18 @@ HTTP_PROBE = {"httpGet": {"port": 8080}}
 PAUSE_LIMIT = "skiff.dev/pause-limit"
 
 
-def eventually(what, check, seconds=PATIENCE):
-    """Repeats `check` until it returns something true, and returns that."""
-    deadline = time.monotonic() + seconds
-    while not (result := check()):
-        assert time.monotonic() < deadline, f"{what}: not within {seconds} s"
-        time.sleep(0.1)
-    return result
+def install_requirements() -> None:
+    prepare("scripts/install-deps", "--backups")
+    prepare("scripts/build-images", "--scenes")
 
 
-def python_command(program, *arguments):
+def python_command(program: str, *arguments: str) -> list[str]:
     """Returns the command that runs a program of in_pods/ in a pod."""
     return ["python3", "-B", f"/code/{program}.py", *arguments]
 
 
-def count_paused(pods):
-    command = ["docker", "inspect", "--format={{.State.Paused}}", *(pod.container_id for pod in pods)]
-    return subprocess.check_output(command, text=True).split().count("true")
+def count_paused(pods: Iterable[Pod]) -> int:
+    return run("docker", "inspect", "--format={{.State.Paused}}", *(pod.container_id for pod in pods)).split().count("true")
 
 
 @dataclass(frozen=True)
@@ -46,82 +41,62 @@ class Pod:
     container_id: str
 
 
-@dataclass(frozen=True)
-class Result:
-    code: int
-    # Standard output, followed by standard error.
-    output: str
-
-    @classmethod
-    def wait_for(cls, process):
-        output, errors = process.communicate(timeout=20 * PATIENCE)
-        return cls(process.returncode, output + errors)
-
-
 class BackupLab(Lab):
-    def __init__(self, name):
-        assert os.geteuid() == 0, "a lab needs root"
-        assert os.access(SKIFF, os.X_OK), f"{SKIFF} is missing; run `make build`"
-        super().__init__(SKIFF, TARGET / "backups")
-        self.logs = self.results / "logs" / name
-        # A directory for backups and exports, which is emptied after each test.
-        self.files = self.results / "files"
-        self.docker_events = self.results / "docker-events.log"
-        self.environment["PATH"] = f"{SKIFF.parent}:{os.environ['PATH']}"
-
-    def up(self, *flags):
-        # pytest stops and runs its clean-up only after a KeyboardInterrupt.
-        for number in STOP_SIGNALS:
-            signal.signal(number, signal.default_int_handler)
-        # A run that was killed with SIGKILL has left its lab and its files.
-        if self.directory.exists():
-            self.lab("down")
+    def __init__(self, name: str) -> None:
+        super().__init__(RESULTS, logs=RESULTS / "logs" / name)
+        self.docker_events = self.logs / "docker-events.log"
+        # A directory for backups and exports. A run that was killed has left its files there.
+        self.files = RESULTS / "files"
         self.clear_files()
 
+    @override
+    def up(self, *flags: Word) -> None:
         with self.docker_events.open("w") as log:
-            command = ["docker", "events", "--filter=event=pause", "--filter=event=unpause", "--format={{json .}}"]
-            self.processes.append(subprocess.Popen(command, stdout=log, text=True))
-        self.lab("up", "--nodes", "2", *flags)
+            self.start("docker", "events", "--filter=event=pause", "--filter=event=unpause", "--format={{json .}}", stdout=log)
+        super().up("--nodes=2", *flags)
         programs = {file.name: file.read_text() for file in HERE.glob("in_pods/*.py")}
         self.create({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": programs})
 
-    def close(self):
+    @override
+    def close(self) -> None:
         try:
             super().close()
         finally:
-            self.logs.mkdir(parents=True, exist_ok=True)
-            for log in self.results.glob("*.log"):
-                log.replace(self.logs / log.name)
             self.clear_files()
-            self.claim.close()
 
-    def clear_files(self):
+    def clear_files(self) -> None:
         self.files.mkdir(exist_ok=True)
         for file in self.files.iterdir():
             file.unlink()
 
-    def create_claim(self, name, storage_class="local", **spec):
+    def create_claim(self, name: str, storage_class: str = "local", **spec: Any) -> None:
         access_mode = "ReadWriteMany" if storage_class == "shared" else "ReadWriteOnce"
         spec |= {"storageClassName": storage_class, "accessModes": [access_mode], "resources": {"requests": {"storage": "4Gi"}}}
         self.create({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": spec})
 
-    def set_pause_limit(self, claim, limit):
+    def set_pause_limit(self, claim: str, limit: str) -> None:
         self.run("skiffctl", "annotate", "pvc", claim, f"{PAUSE_LIMIT}={limit}", "--overwrite")
 
-    def volume_of(self, claim):
-        return self.get("pvc", claim)["spec"]["volumeName"]
+    def volume_of(self, claim: str) -> str:
+        return str(self.get("pvc", claim)["spec"]["volumeName"])
 
-    def directory_of(self, claim):
+    def directory_of(self, claim: str) -> Path:
         """Returns the directory with the claim's files, which is LAB/NODE/volumes/VOLUME."""
         [directory] = self.directory.glob(f"node-*/volumes/{self.volume_of(claim)}")
         return directory
 
-    def get(self, kind, name):
-        return json.loads(self.run("skiffctl", "get", kind, name, "-o", "json"))
-
-    def start_pod(self, name, command, claims=(), node="node-1", startup=HTTP_PROBE, liveness=None, readiness=None):
+    def start_pod(
+        self,
+        name: str,
+        command: list[str],
+        claims: Sequence[str] = (),
+        node: str = "node-1",
+        startup: Object | None = HTTP_PROBE,
+        liveness: Object | None = None,
+        readiness: Object | None = None,
+    ) -> Pod:
         """Runs a pod with each claim at /CLAIM, and waits until it is ready. One slow answer fails a probe."""
-        container = {
+        container: Object = {
             "name": "main",
             "image": IMAGE,
             "imagePullPolicy": "Never",
@@ -147,7 +122,7 @@ class BackupLab(Lab):
         [status] = self.get("pod", name)["status"]["containerStatuses"]
         return Pod(name, status["containerID"].removeprefix("docker://"))
 
-    def assert_undisturbed(self, *pods):
+    def assert_undisturbed(self, *pods: Pod) -> None:
         """Asserts that the pods run in their first containers, and that no probe has failed since their start."""
         assert count_paused(pods) == 0
         failures = [event["message"] for event in self.items("events") if event.get("reason") == "Unhealthy"]
@@ -157,27 +132,23 @@ class BackupLab(Lab):
             assert status["restartCount"] == 0, status
             assert "running" in status["state"], status
 
-    def event_times(self, pod, action):
+    def event_times(self, pod: Pod, action: str) -> list[float]:
         """Returns the times at which Docker has done `pause` or `unpause` to the pod, in seconds since 1970."""
         # The text after the last line break is empty or incomplete.
         events = map(json.loads, self.docker_events.read_text().split("\n")[:-1])
         return [event["timeNano"] / 1e9 for event in events if event["Actor"]["ID"] == pod.container_id and event["Action"] == action]
 
-    def attempt(self, program, *arguments):
-        """Runs skiff or skiffctl, which may fail."""
-        return Result.wait_for(self.start(program, *arguments))
+    def start_backup(self, file: Path) -> subprocess.Popen[str]:
+        return self.start("skiff", "backup", file, "--data-dir", self.directory / "master-1")
 
-    def start_backup(self, file):
-        return self.start("skiff", "backup", str(file), "--data-dir", str(self.directory / "master-1"))
+    def attempt_backup(self, file: Path) -> Result:
+        return finish(self.start_backup(file))
 
-    def attempt_backup(self, file):
-        return Result.wait_for(self.start_backup(file))
-
-    def back_up(self, file):
+    def back_up(self, file: Path) -> str:
         """Makes a backup that must succeed, and returns the command's output."""
         result = self.attempt_backup(file)
         assert result.code == 0, result.output
         return result.output
 
-    def restore(self, file, *flags):
-        return self.run("skiff", "restore", str(file), "--data-dir", str(self.directory / "master-1"), *flags)
+    def restore(self, file: Path, *flags: str) -> str:
+        return self.run("skiff", "restore", file, "--data-dir", self.directory / "master-1", *flags)

@@ -2,17 +2,19 @@
 
 import pytest
 
-pytest.register_assert_rewrite("backup_lab", "ledgers")
+from .backup_lab import BackupLab, install_requirements
 
-from backup_lab import BackupLab
+
+@pytest.fixture(scope="package")
+def prepared():
+    install_requirements()
 
 
 @pytest.fixture
-def planned_lab(request):
+def planned_lab(prepared, request):
     """A lab that the test starts itself, with `up`."""
-    lab = BackupLab(request.node.name)
-    yield lab
-    lab.close()
+    with BackupLab(request.node.name) as lab:
+        yield lab
 
 
 @pytest.fixture

@@ -3,8 +3,8 @@
 import tarfile
 from pathlib import Path, PurePath
 
-from backup_lab import HTTP_PROBE, python_command
-from in_pods.ledger import FILES_PER_DIRECTORY, number_files
+from .backup_lab import HTTP_PROBE, python_command
+from .in_pods.ledger import FILES_PER_DIRECTORY, number_files
 
 EXEC_PROBE = {"exec": {"command": ["true"]}}
 

@@ -1,10 +1,9 @@
 """Backups, exports and clones of busy volumes, and the cases in which no pod may be paused."""
 
 import re
-import subprocess
 
-from backup_lab import PAUSE_LIMIT, python_command
-from ledgers import Ledger, assert_not_saved, assert_one_instant
+from .backup_lab import PAUSE_LIMIT, python_command
+from .ledgers import Ledger, assert_not_saved, assert_one_instant
 
 REPETITIONS = 3
 
@@ -73,7 +72,7 @@ def test_a_limit_that_is_too_small_causes_no_pause_and_keeps_the_last_copy(lab):
     assert backup.read_bytes() == good_copy
 
     [advice] = re.findall(f"`([^`\n]*{re.escape(PAUSE_LIMIT)}[^`\n]*)`", refused.output)
-    subprocess.run(["sh", "-c", advice], env=lab.environment, check=True)
+    lab.run("sh", "-c", advice)
     oldest = writer.progress()
     lab.back_up(backup)
     writer.assert_saved_in(backup, oldest)

@@ -1,12 +1,14 @@
 """Backs up PostgreSQL, SQLite and Redis while they write, and restores every backup."""
 
-import os
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 
-from backup_lab import HTTP_PROBE, eventually, python_command
+from harness.settings import number_from
+from harness.waiting import eventually
 
-ROUNDS = int(os.environ.get("ROUNDS") or 20)
+from .backup_lab import HTTP_PROBE, python_command
+
+ROUNDS = number_from("ROUNDS", 20)
 DATABASES = {"postgres": "node-1", "sqlite": "node-2", "redis": "node-2"}
 
 # The server listens on TCP only after the tables are filled, so the probe cannot pass earlier.

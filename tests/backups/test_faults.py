@@ -9,9 +9,13 @@ import subprocess
 import time
 
 import pytest
-from backup_lab import PAUSE_LIMIT, Result, count_paused, eventually
-from ledgers import Ledger, assert_not_saved
-from wire import SLOWDOWN
+
+from harness.commands import finish
+from harness.settings import SLOWDOWN
+from harness.waiting import eventually
+
+from .backup_lab import PAUSE_LIMIT, count_paused
+from .ledgers import Ledger, assert_not_saved
 
 
 @pytest.fixture
@@ -26,7 +30,7 @@ def ledgers(lab):
 def suspend_backup_during_pause(lab, backup, pods):
     command = lab.start_backup(backup)
     while count_paused(pods) < len(pods):
-        assert command.poll() is None, f"no pause was seen: {Result.wait_for(command).output}"
+        assert command.poll() is None, f"no pause was seen: {finish(command).output}"
     command.send_signal(signal.SIGSTOP)
     assert count_paused(pods) == len(pods), "the pause was too short for this test"
     return command
@@ -50,7 +54,7 @@ def test_a_kill_leaves_no_pod_paused_and_no_bad_copy(lab, ledgers, fault):
     else:
         command.send_signal(signal.Signals[fault])
     command.send_signal(signal.SIGCONT)
-    result = Result.wait_for(command)
+    result = finish(command)
 
     # Only the pod of a killed agent may wait until that agent is back.
     wait_until_writing(ledgers[1:] if fault == "node-1" else ledgers)
@@ -80,7 +84,7 @@ def test_a_long_pause_fails_no_probe_and_ends_at_its_limit(lab, ledgers):
     # This is longer than the period and the timeout of a probe together.
     time.sleep(4 * SLOWDOWN)
     command.send_signal(signal.SIGCONT)
-    result = Result.wait_for(command)
+    result = finish(command)
     assert result.code == 0, result.output
     for ledger, number in oldest.items():
         ledger.assert_saved_in(backup, number)
@@ -91,7 +95,7 @@ def test_a_long_pause_fails_no_probe_and_ends_at_its_limit(lab, ledgers):
     command = suspend_backup_during_pause(lab, late_backup, pods)
     wait_until_writing(ledgers)
     command.send_signal(signal.SIGCONT)
-    result = Result.wait_for(command)
+    result = finish(command)
     assert_not_saved(lab, result, late_backup, "data")
     assert PAUSE_LIMIT in result.output
     assert not late_backup.exists()
@@ -107,7 +111,7 @@ def test_a_command_that_is_frozen_while_it_starts_leaves_no_pod_paused(lab):
     ledger = Ledger(lab, "writer", ["data"])
     stop = lab.files / "stop"
     loop = f"until [ -e {stop} ]; do docker exec {ledger.pod.container_id} true; done"
-    users = [subprocess.Popen(["sh", "-c", loop], stderr=subprocess.DEVNULL) for _ in range(3)]
+    users = [lab.start("sh", "-c", loop, stderr=subprocess.DEVNULL) for _ in range(3)]
     try:
         for _ in range(10):
             lab.attempt_backup(lab.files / "backup")

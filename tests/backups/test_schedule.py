@@ -5,9 +5,11 @@ from datetime import datetime
 from itertools import pairwise
 
 import pytest
-from backup_lab import eventually
-from ledgers import Ledger
-from wire import PATIENCE
+
+from harness.settings import PATIENCE
+from harness.waiting import eventually
+
+from .ledgers import Ledger
 
 MASTERS = ["master-1", "master-2", "master-3"]
 # A master may begin its backup this long after the scheduled time.

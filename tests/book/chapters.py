@@ -1,12 +1,12 @@
 """Reads the book's Markdown files: their code blocks, the markers around them, and their commands."""
 
-import argparse
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-BOOK = ROOT / "docs/book"
+from harness.settings import REPOSITORY
+
+BOOK = REPOSITORY / "docs/book"
 
 FENCE = re.compile(r"(?P<indent> *)(?P<fence>`{3,})(?P<language>\w*)[^`]*")
 MARKER = re.compile(r"<!--\s*(?P<name>from|sketch|expect)\b:?\s*(?P<value>.*?)\s*-->")
@@ -124,21 +124,10 @@ def number_of(path: Path) -> int:
     return int(digits[0]) if digits else 0
 
 
-def add_chapter_argument(parser: argparse.ArgumentParser) -> None:
-    explanation = "numbers of chapters, where 0 is the introduction; the default is the whole book"
-    parser.add_argument("chapters", nargs="*", type=int, metavar="CHAPTER", help=explanation)
-
-
-def choose(parser: argparse.ArgumentParser, numbers: list[int]) -> list[Chapter]:
-    """Reads the chapters that the user has named, or else all chapters."""
+def read_book() -> list[Chapter]:
     paths = sorted(BOOK.glob("*.md"), key=number_of)
-    known = [number_of(path) for path in paths]
-    if not known:
-        parser.error(f"{BOOK} has no chapters")
-    for number in numbers:
-        if number not in known:
-            parser.error(f"docs/book/ has no chapter {number}; choose from {known}")
-    return [Chapter(path) for path in paths if not numbers or number_of(path) in numbers]
+    assert paths, f"{BOOK} has no chapters"
+    return [Chapter(path) for path in paths]
 
 
 def matches(expect: Marker, output: str) -> bool:

@@ -6,14 +6,15 @@ import select
 import shlex
 import signal
 import subprocess
-import time
 from pathlib import Path
+
+from harness.waiting import TimedOut, eventually
 
 # Seconds between SIGTERM and SIGKILL.
 GRACE_PERIOD = 5
 
 
-class Failure(Exception):
+class Failure(AssertionError):
     """A chapter's exercise did not go as the book says."""
 
 
@@ -44,10 +45,13 @@ class Shell:
         script, terminal = shlex.quote(str(self.script)), shlex.quote(str(self.terminal))
         self.bash.stdin.write(f". {script} </dev/null >>{terminal} 2>&1; echo $?\n".encode())
 
-        deadline = time.monotonic() + seconds
-        while not select.select([self.bash.stdout], [], [], 0.2)[0] and self.bash.poll() is None:
-            if time.monotonic() > deadline:
-                raise Failure(f"the command still runs after {seconds:.0f}s; on a slow machine, set TEST_SLOWDOWN")
+        def has_ended() -> bool:
+            return bool(select.select([self.bash.stdout], [], [], 0.2)[0]) or self.bash.poll() is not None
+
+        try:
+            eventually("the command's end", has_ended, seconds=seconds, pause=0)
+        except TimedOut:
+            raise Failure(f"the command still runs after {seconds:.0f}s; on a slow machine, set TEST_SLOWDOWN") from None
         answer = self.bash.stdout.readline() if self.bash.poll() is None else b""
         if not answer:
             raise Failure("the command has ended the shell; do not use `exit`, `exec` or `set -e`")
@@ -65,9 +69,8 @@ class Shell:
             for process in processes_in_session(self.bash.pid):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(process, ending)
-            deadline = time.monotonic() + GRACE_PERIOD
-            while processes_in_session(self.bash.pid) and time.monotonic() < deadline:
-                time.sleep(0.05)
+            with contextlib.suppress(TimedOut):
+                eventually("an empty session", lambda: not processes_in_session(self.bash.pid), seconds=GRACE_PERIOD)
         # This closes the pipes, and waits for the shell.
         with self.bash:
             pass

@@ -1,31 +1,26 @@
 """Runs the guestbook on the course's reference solution in a lab: first without Skiff, and then beside Skiff."""
 
-import argparse
 import collections
 import contextlib
 import json
 import re
 import select
 import shlex
-import signal
 import socket
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
-from chapters import ROOT
-from labs import (
-    BUILD_LIMIT,
-    COMMAND_LIMIT,
-    INTERRUPTIONS,
-    SLOWDOWN,
-    TARGET,
-    Terminal,
-    check_requirements,
-    default_skiff,
-)
-from shell import Failure
+import pytest
+
+from harness.settings import CARGO_TARGET, REPOSITORY, SKIFF, SLOWDOWN
+from harness.waiting import eventually
+
+from .shell import Failure
+from .terminal import BUILD_LIMIT, COMMAND_LIMIT, Terminal, open_terminal
+
+pytestmark = pytest.mark.course_lab
 
 NODES = ["node-1", "node-2"]
 # Seconds until a condition must hold, and for one request.
@@ -36,17 +31,31 @@ ENOUGH_ANSWERS = 25
 # The server stays dead for longer than a node may be silent, which is 8 seconds.
 OUTAGE = 10
 
-
-def require(condition: object, problem: str) -> None:
-    if not condition:
-        raise Failure(problem)
+wait_until = partial(eventually, seconds=WAIT_LIMIT, pause=0.5)
 
 
-def wait_until(goal: str, is_reached: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT_LIMIT
-    while not is_reached():
-        require(time.monotonic() < deadline, f"waited {WAIT_LIMIT}s in vain until {goal}")
-        time.sleep(0.5)
+def test_guestbook(guestbook):
+    """Each step needs the lab as the previous step has left it."""
+    try:
+        guestbook.dinghy_builds()
+        guestbook.the_agent_refuses_to_run_outside_a_lab()
+        guestbook.the_cluster_runs_without_skiff()
+        guestbook.the_guestbook_runs_on_both_nodes()
+        guestbook.an_update_loses_no_request()
+        guestbook.the_guestbook_survives_a_killed_server()
+        guestbook.the_guestbook_recovers_from_a_dead_node()
+        guestbook.the_agent_and_the_scheduler_run_beside_skiff()
+        guestbook.skiff_takes_everything_back()
+        guestbook.lab_down_removes_everything()
+    except AssertionError:
+        guestbook.print_evidence()
+        raise
+
+
+@pytest.fixture
+def guestbook(readers_tools):
+    with open_terminal(REPOSITORY / "course") as terminal:
+        yield Guestbook(terminal)
 
 
 def quote(path: Path) -> str:
@@ -71,25 +80,26 @@ class Load:
             new_results = self.results() - before
             return all(new_results[f"{address} {version}"] >= ENOUGH_ANSWERS for address in self.addresses)
 
-        wait_until(f"{version} answers through both nodes", has_enough)
+        wait_until(f"answers of {version} through both nodes", has_enough)
 
     def require_no_loss(self) -> None:
         results = self.results()
         failures = {result: count for result, count in results.items() if not result.endswith((" v1", " v2"))}
-        require(not failures, f"of {results.total()} requests, these have failed: {failures}")
-        print(f"        {results.total()} requests, and none has failed")
+        assert not failures, f"of {results.total()} requests, these have failed: {failures}"
+        print(f"{results.total()} requests, and none has failed")
 
 
-class Guestbook(Terminal):
-    def __init__(self, skiff: Path, target: Path) -> None:
-        super().__init__(skiff, ROOT / "course")
-        self.target = target
+class Guestbook:
+    def __init__(self, terminal: Terminal) -> None:
+        self.shell = terminal.shell
+        self.scratch = terminal.lab.home
+        self.lab = terminal.lab.directory
         self.dinghy = Path()
 
     # The steps, in their order.
 
     def dinghy_builds(self) -> None:
-        self.run(f"export CARGO_TARGET_DIR={quote(self.target)}")
+        self.run(f"export CARGO_TARGET_DIR={quote(CARGO_TARGET / 'course-lab')}")
         output = self.run("cargo course lab build", BUILD_LIMIT)
         self.dinghy = Path(re.findall(r"^The program is (.*)\.$", output, re.MULTILINE)[0])
 
@@ -102,18 +112,18 @@ class Guestbook(Terminal):
             options = f"--name test --address 192.0.2.1 --container-label test=test --docker-socket {quote(path)}"
             code = self.shell.run(f"unshare --net {quote(self.dinghy)} agent {options}", WAIT_LIMIT)
             output = self.shell.take_output()
-            require(code == 1 and "the agent runs only inside a lab" in output, f"exit code {code}:\n{output}")
-            require(not select.select([docker], [], [], 0)[0], "the agent has called Docker before it refused")
+            assert code == 1 and "the agent runs only inside a lab" in output, f"exit code {code}:\n{output}"
+            assert not select.select([docker], [], [], 0)[0], "the agent has called Docker before it refused"
 
     def the_cluster_runs_without_skiff(self) -> None:
         self.choose_parts("cluster")
         self.require_programs({"master-1": ["dinghy", "dinghy"], "node-1": ["dinghy"], "node-2": ["dinghy"]})
-        wait_until("both nodes are ready", lambda: self.ready_nodes() == NODES)
+        wait_until("both nodes to be ready", lambda: self.ready_nodes() == NODES)
 
     def the_guestbook_runs_on_both_nodes(self) -> None:
         self.deploy()
         nodes = self.nodes_of_pods()
-        require(nodes == set(NODES), f"the pods run on {nodes}")
+        assert nodes == set(NODES), f"the pods run on {nodes}"
 
     def an_update_loses_no_request(self) -> None:
         with self.load_without_loss() as load:
@@ -127,43 +137,43 @@ class Guestbook(Terminal):
         pods = self.pods("{.metadata.uid} {.spec.nodeName} {.status.podIP}")
         with self.load_without_loss() as load:
             self.run("cargo course lab kill server")
-            require(not self.succeeds("kubectl get nodes"), "the killed server still answers")
+            assert not self.succeeds("kubectl get nodes"), "the killed server still answers"
             time.sleep(OUTAGE)
             load.wait_for_more("v2")
 
         self.choose_parts("cluster")
         self.wait_for_guestbook()
-        require(self.pods("{.metadata.uid} {.spec.nodeName} {.status.podIP}") == pods, "the pods have changed")
-        require(self.containers() == containers, "the restarted agents have not adopted their containers")
+        assert self.pods("{.metadata.uid} {.spec.nodeName} {.status.podIP}") == pods, "the pods have changed"
+        assert self.containers() == containers, "the restarted agents have not adopted their containers"
 
     def the_guestbook_recovers_from_a_dead_node(self) -> None:
         victim = self.run("kubectl get pods -l app=redis -o jsonpath='{.items[0].spec.nodeName}'")
         (survivor,) = set(NODES) - {victim}
         self.run(f"skiff lab kill --power {victim}")
-        wait_until(f"only {survivor} is ready", lambda: self.ready_nodes() == [survivor])
-        wait_until(f"{survivor} has all pods", lambda: self.pods("{.spec.nodeName}").count(survivor) == 3)
-        wait_until(f"{survivor} answers", lambda: self.answers(survivor))
+        wait_until(f"only {survivor} to be ready", lambda: self.ready_nodes() == [survivor])
+        wait_until(f"{survivor} to have all pods", lambda: self.pods("{.spec.nodeName}").count(survivor) == 3)
+        wait_until(f"{survivor} to answer", lambda: self.answers(survivor))
 
         self.choose_parts("cluster")
-        wait_until(f"{victim} is back", lambda: self.ready_nodes() == NODES)
+        wait_until(f"{victim} to be back", lambda: self.ready_nodes() == NODES)
         self.wait_for_guestbook()
 
     def the_agent_and_the_scheduler_run_beside_skiff(self) -> None:
         self.choose_parts("agent scheduler")
         self.require_programs({"master-1": ["dinghy", "skiff"], "node-1": ["skiff"], "node-2": ["dinghy"]})
-        wait_until("both nodes are ready", lambda: self.ready_nodes() == NODES)
+        wait_until("both nodes to be ready", lambda: self.ready_nodes() == NODES)
         self.run("kubectl cordon node-1")
         self.deploy()
         self.run("kubectl uncordon node-1")
 
-        require(self.nodes_of_pods() == {"node-2"} and self.containers(), "Dinghy's agent does not run the pods")
+        assert self.nodes_of_pods() == {"node-2"} and self.containers(), "Dinghy's agent does not run the pods"
         log = self.run("cargo course lab log scheduler")
-        require(all(name in log for name in self.pods("{.metadata.name}")), f"Dinghy has not bound each pod:\n{log}")
+        assert all(name in log for name in self.pods("{.metadata.name}")), f"Dinghy has not bound each pod:\n{log}"
 
     def skiff_takes_everything_back(self) -> None:
         self.choose_parts("none")
         self.require_programs({"master-1": ["skiff"], "node-1": ["skiff"], "node-2": ["skiff"]})
-        require(not self.containers(), "containers of Dinghy are left")
+        assert not self.containers(), "containers of Dinghy are left"
         # The new pod needs Skiff's scheduler.
         self.run("kubectl delete pod -l app=redis --wait=false")
         self.wait_for_guestbook()
@@ -172,15 +182,15 @@ class Guestbook(Terminal):
         self.choose_parts("watch")
         processes = self.processes("master-1")
         self.run("skiff lab down")
-        require(not self.lab.exists(), f"{self.lab} is left")
-        require(not any(program_of(process) for process in processes), "processes are left")
+        assert not self.lab.exists(), f"{self.lab} is left"
+        assert not any(program_of(process) for process in processes), "processes are left"
 
     # The helpers of the steps.
 
     def run(self, command: str, seconds: float = COMMAND_LIMIT) -> str:
         code = self.shell.run(command, seconds)
         output = self.shell.take_output().strip()
-        require(code == 0, f"`{command}` exits with {code}:\n{output}")
+        assert code == 0, f"`{command}` exits with {code}:\n{output}"
         return output
 
     def succeeds(self, command: str) -> bool:
@@ -201,7 +211,7 @@ class Guestbook(Terminal):
 
     def require_programs(self, expected: dict[str, list[str]]) -> None:
         """Asks the kernel which processes of Skiff and Dinghy run on each machine."""
-        names = {self.skiff.resolve(): "skiff", self.dinghy.resolve(): "dinghy"}
+        names = {SKIFF.resolve(): "skiff", self.dinghy.resolve(): "dinghy"}
 
         def programs_on(machine: str) -> list[str]:
             programs = [program_of(process) for process in self.processes(machine)]
@@ -209,7 +219,7 @@ class Guestbook(Terminal):
 
         # For a moment, a new child looks like its parent. So one look is not enough.
         wait_until(
-            f"the machines run exactly {expected}",
+            f"the machines to run exactly {expected}",
             lambda: all(programs_on(machine) == programs for machine, programs in expected.items()),
         )
 
@@ -242,15 +252,15 @@ class Guestbook(Terminal):
         return self.succeeds(f"skiff lab exec master-1 -- curl --noproxy '*' --fail --max-time {3 * SLOWDOWN} {url}")
 
     def deploy(self) -> None:
-        self.run(f"kubectl apply -f {quote(ROOT / 'examples/guestbook')}")
+        self.run(f"kubectl apply -f {quote(REPOSITORY / 'examples/guestbook')}")
         self.wait_for_guestbook()
 
     def wait_for_guestbook(self) -> None:
         for name in ("redis", "flask-app"):
             self.run(f"kubectl rollout status deployment/{name} --timeout={WAIT_LIMIT}s")
         readiness = '{.status.conditions[?(@.type=="Ready")].status}{.metadata.deletionTimestamp}'
-        wait_until("exactly three pods exist, and are ready", lambda: self.pods(f"[{readiness}]") == ["[True]"] * 3)
-        wait_until("both nodes answer", lambda: all(self.answers(node) for node in NODES))
+        wait_until("exactly three pods, which are ready", lambda: self.pods(f"[{readiness}]") == ["[True]"] * 3)
+        wait_until("both nodes to answer", lambda: all(self.answers(node) for node in NODES))
 
     @contextlib.contextmanager
     def load_without_loss(self) -> Iterator[Load]:
@@ -275,49 +285,3 @@ def program_of(process: str) -> Path | None:
         return Path(f"/proc/{process}/exe").readlink()
     except OSError:
         return None
-
-
-def run_steps(guestbook: Guestbook) -> bool:
-    steps = [
-        guestbook.dinghy_builds,
-        guestbook.the_agent_refuses_to_run_outside_a_lab,
-        guestbook.the_cluster_runs_without_skiff,
-        guestbook.the_guestbook_runs_on_both_nodes,
-        guestbook.an_update_loses_no_request,
-        guestbook.the_guestbook_survives_a_killed_server,
-        guestbook.the_guestbook_recovers_from_a_dead_node,
-        guestbook.the_agent_and_the_scheduler_run_beside_skiff,
-        guestbook.skiff_takes_everything_back,
-        guestbook.lab_down_removes_everything,
-    ]
-    for step in steps:
-        name = step.__name__.replace("_", " ")
-        begun = time.monotonic()
-        try:
-            step()
-        except Failure as failure:
-            guestbook.print_evidence()
-            print(f"FAILED  {name}: {failure}", flush=True)
-            return False
-        print(f"ok      {name} ({time.monotonic() - begun:.0f}s)", flush=True)
-    return True
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--skiff", type=Path, default=default_skiff(), metavar="PROGRAM")
-    skiff = parser.parse_args().skiff.absolute()
-    check_requirements(parser, skiff)
-    for number in INTERRUPTIONS:
-        signal.signal(number, lambda *_: sys.exit("interrupted"))
-
-    guestbook = Guestbook(skiff, TARGET / "course-lab")
-    try:
-        has_passed = run_steps(guestbook)
-    finally:
-        is_clean = guestbook.clean_up()
-    sys.exit(0 if has_passed and is_clean else 1)
-
-
-if __name__ == "__main__":
-    main()

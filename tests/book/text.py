@@ -1,12 +1,10 @@
 """Compares the book with the code that it quotes and names. It builds nothing and runs nothing."""
 
-import argparse
 import re
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from chapters import ROOT, Block, Chapter, add_chapter_argument, choose, matches
+from .chapters import Block, Chapter, matches
 
 # The number of a line in a chapter, and what is wrong there.
 Problem = tuple[int, str]
@@ -120,7 +118,7 @@ def check_console(block: Block) -> Iterator[Problem]:
             if matches(expect, ""):
                 yield expect.line, f"`{expect.value}` also matches if there is no output; expect something more specific"
             elif not matches(expect, output):
-                yield expect.line, f"`{expect.value}` does not match the output above it; paste it from `labs.py --show`"
+                yield expect.line, f"`{expect.value}` does not match the output above it; paste it from `scripts/pytest -m book_labs -s`"
         except re.error as error:
             yield expect.line, f"`{expect.value}` is not a regular expression of Python: {error}"
 
@@ -140,22 +138,3 @@ def check_parts(chapter: Chapter) -> Iterator[Problem]:
 def is_diagram(block: Block) -> bool:
     drawn_lines = [line for line in block.lines if DRAWING.search(line)]
     return len(drawn_lines) >= 2 and all(len(line) <= MAX_DIAGRAM_WIDTH for line in block.lines)
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    add_chapter_argument(parser)
-    chapters = choose(parser, parser.parse_args().chapters)
-
-    count = 0
-    for chapter in chapters:
-        for line, message in find_problems(chapter, ROOT):
-            print(f"{chapter.place(line)}: {message}")
-            count += 1
-    if count:
-        sys.exit(f"problems in the book: {count}; tests/book/README.md explains the conventions")
-    print(f"ok      the text of {', '.join(chapter.path.name for chapter in chapters)}")
-
-
-if __name__ == "__main__":
-    main()

@@ -4,7 +4,7 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.Scanner;
 
-/** The runner's protocol, for both Java clients. */
+/** The test's protocol, for both Java clients. */
 abstract class Driver {
   static final Path SOURCE = Path.of("source/data");
 

@@ -38,7 +38,7 @@ def write_source(files: Path) -> None:
 
 
 def pods(files: Path) -> list[dict[str, Any]]:
-    """`box` shares a directory with the runner, so that it can check uploads without a second stream."""
+    """`box` shares a directory with the test, so that it can check uploads without a second stream."""
 
     def pod(name: str, **fields: object) -> dict[str, Any]:
         container = {"name": name, "image": "skiff-example/python:latest", "imagePullPolicy": "Never", **fields}

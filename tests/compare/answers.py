@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
-from values import ABSENT, Json, diff, pick
+from .values import ABSENT, Json, diff, pick
 
 # Classes of differences, gravest first. README.md explains them.
 VERDICTS = ["accepts", "refuses"]

@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from values import ABSENT, Json
+from .values import ABSENT, Json
 
 Place = tuple[str | int, ...]
 

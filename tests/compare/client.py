@@ -5,9 +5,9 @@ import json
 import threading
 import time
 
-from answers import Answer
-from control_planes import ControlPlane, until
-from values import Json, pick
+from .answers import Answer
+from .control_planes import ControlPlane, until
+from .values import Json, pick
 
 JSON = "application/json"
 JSON_PATCH = "application/json-patch+json"

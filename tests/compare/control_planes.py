@@ -1,49 +1,32 @@
 """Starts and stops the two control planes, for the comparison and for bench/beside-upstream.
 
-Ports are fixed, because scripts/with-upstream provides an empty network namespace.
+Ports are fixed, because the control planes run in a network namespace of their own.
 """
 
 import base64
 import http.client
 import json
-import os
 import re
 import socket
 import ssl
 import subprocess
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-if "PRIVATE_ADDRESS" not in os.environ:
-    raise SystemExit("this program needs a network namespace of its own; run it through scripts/with-upstream")
-ADDRESS = os.environ["PRIVATE_ADDRESS"]
-SKIFF = os.environ["SKIFF"]
+from harness import commands
+from harness.namespaces import PRIVATE_ADDRESS, has_private_network
+from harness.settings import SKIFF
+from harness.waiting import eventually
+
 PATIENCE_SECONDS = 420
 NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
 # Python refuses a certificate authority that does not state the usage of its key.
 CA_KEY_USAGE = ["-addext", "keyUsage=critical,keyCertSign"]
 
 
-
-def output(*words: str | Path, stdin: str = "") -> str:
-    done = subprocess.run(words, input=stdin, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise RuntimeError(f"{words[0]} {words[1]}: {(done.stderr or done.stdout)[-400:]}")
-    return done.stdout
-
-
 def until[T](what: str, test: Callable[[], T], pause: float = 0.1) -> T:
     """Returns the first true result of `test`. Failed requests count as false."""
-    deadline, last = time.monotonic() + PATIENCE_SECONDS, None
-    while time.monotonic() < deadline:
-        try:
-            if result := test():
-                return result
-        except (OSError, http.client.HTTPException) as error:
-            last = error
-        time.sleep(pause)
-    raise RuntimeError(f"timed out waiting for {what} ({last})")
+    return eventually(what, test, seconds=PATIENCE_SECONDS, pause=pause, tolerates=(OSError, http.client.HTTPException))
 
 
 class ControlPlane:
@@ -54,8 +37,9 @@ class ControlPlane:
     tls: ssl.SSLContext
 
     def __init__(self, data: Path, logs: Path) -> None:
+        assert has_private_network(), "a control plane needs a network namespace of its own; use scripts/with-upstream"
         self.data, self.logs = data, logs
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, subprocess.Popen[str]] = {}
 
     def start_api(self) -> None:
         """Returns when the API server is ready."""
@@ -69,12 +53,10 @@ class ControlPlane:
             process.kill()
             process.wait()
 
-    def spawn(self, program: str, *arguments: str | Path) -> None:
+    def spawn(self, program: str | Path, *arguments: str | Path) -> None:
         name = Path(program).name
         with open(self.logs / f"{name}.log", "w") as log:
-            self.processes[name] = subprocess.Popen(
-                [program, *arguments], stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
+            self.processes[name] = commands.start(program, *arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def check_alive(self) -> None:
         for name, process in self.processes.items():
@@ -100,7 +82,7 @@ class Skiff(ControlPlane):
     name = "skiff"
 
     def start_api(self) -> None:
-        self.spawn(SKIFF, "server", f"--data-dir={self.data}/skiff", f"--node-ip={ADDRESS}", "--node-lease-seconds=3600")
+        self.spawn(SKIFF, "server", f"--data-dir={self.data}/skiff", f"--node-ip={PRIVATE_ADDRESS}", "--node-lease-seconds=3600")
         until("Skiff's kubeconfig", lambda: self.read_kubeconfig(self.data / "skiff/admin.kubeconfig"), 0.005)
         until("Skiff", self.is_ready, 0.02)
 
@@ -133,7 +115,7 @@ class Upstream(ControlPlane):
         # An API server that finds no etcd backs off for a second, which the benchmark would count.
         until("etcd", lambda: socket.create_connection(("127.0.0.1", 2379)), 0.005).close()
         self.spawn("kube-apiserver", *self.gates, f"--etcd-servers={etcd}", "--bind-address=127.0.0.1",
-                   f"--secure-port={self.port}", f"--advertise-address={ADDRESS}", f"--cert-dir={pki}",
+                   f"--secure-port={self.port}", f"--advertise-address={PRIVATE_ADDRESS}", f"--cert-dir={pki}",
                    f"--client-ca-file={pki}/ca.crt", f"--tls-cert-file={pki}/server.crt",
                    f"--tls-private-key-file={pki}/server.key", "--authorization-mode=Node,RBAC",
                    "--enable-admission-plugins=NodeRestriction", "--allow-privileged",
@@ -158,7 +140,7 @@ class Upstream(ControlPlane):
         """Writes certificates and kubeconfigs. The keys are P-256, as Skiff's are."""
         pki = self.pki
         pki.mkdir()
-        output("openssl", "ecparam", "-genkey", "-noout", "-name", "prime256v1", "-out", pki / "sa.key")
+        commands.run("openssl", "ecparam", "-genkey", "-noout", "-name", "prime256v1", "-out", pki / "sa.key")
         subjects = {
             "ca": "/CN=ca",
             "server": "/CN=server",
@@ -172,8 +154,8 @@ class Upstream(ControlPlane):
         cluster = {"server": f"https://127.0.0.1:{self.port}", "certificate-authority": f"{pki}/ca.crt"}
         for name, subject in subjects.items():
             certificate, key = f"{pki}/{name}.crt", f"{pki}/{name}.key"
-            output("openssl", "req", "-x509", *NEW_KEY, "-days", "2", "-subj", subject, "-keyout", key,
-                   "-out", certificate, *(CA_KEY_USAGE if name == "ca" else signed))
+            commands.run("openssl", "req", "-x509", *NEW_KEY, "-days", "2", "-subj", subject, "-keyout", key,
+                         "-out", certificate, *(CA_KEY_USAGE if name == "ca" else signed))
             (pki / f"{name}.conf").write_text(json.dumps({
                 "apiVersion": "v1",
                 "kind": "Config",

@@ -4,11 +4,11 @@ import json
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from answers import Answer, Difference, compare_objects
-from client import MERGE, Client
-from session import Session
-from steps import Actor, parse
-from values import Json
+from .answers import Answer, Difference, compare_objects
+from .client import MERGE, Client
+from .session import Session
+from .steps import Actor, parse
+from .values import Json
 
 NAME = "curl"
 USER_AGENTS = ["curl/8.5.0", "Wget/1.21.4", "Mozilla/5.0 (X11; Linux x86_64)", "kubectl/v1.35.0"]

@@ -10,12 +10,13 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 import yaml
-from answers import VERDICTS, compare
-from changes import dotted, mistakes
-from client import APPLY, DEFINITIONS, Client, collection
-from control_planes import until
-from session import Session, in_parallel
-from values import Json, Loader, pick
+
+from .answers import VERDICTS, compare
+from .changes import dotted, mistakes
+from .client import APPLY, DEFINITIONS, Client, collection
+from .control_planes import until
+from .session import Session, in_parallel
+from .values import Json, Loader, pick
 
 NAMESPACE = "compare-documents"
 MOST_MISTAKES = 3000

@@ -4,12 +4,13 @@ import json
 import re
 
 import yaml
-from answers import compare
-from changes import Change, Schemas, dotted
-from client import JSON_PATCH, PROTOBUF, Client, collection
-from control_planes import until
-from session import Session, in_parallel
-from values import HERE, Json, Loader, holds
+
+from .answers import compare
+from .changes import Change, Schemas, dotted
+from .client import JSON_PATCH, PROTOBUF, Client, collection
+from .control_planes import until
+from .session import Session, in_parallel
+from .values import HERE, Json, Loader, holds
 
 NAMESPACE = "compare-seeds"
 # Metadata and pod specs are the same in all kinds, and have seeds of their own.

@@ -7,8 +7,8 @@ The annotation `act` overrides the tag; `act: hang` also keeps a deleted pod ter
 import itertools
 import time
 
-from client import STRATEGIC, Client
-from values import Json, pick
+from .client import STRATEGIC, Client
+from .values import Json, pick
 
 ADDRESSES = itertools.count()
 

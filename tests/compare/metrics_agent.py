@@ -8,8 +8,10 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from control_planes import NEW_KEY, output
-from values import Json
+from harness import commands
+
+from .control_planes import NEW_KEY
+from .values import Json
 
 
 @contextmanager
@@ -40,9 +42,9 @@ def tls_settings(data: Path, nodes: list[str]) -> ssl.SSLContext:
     certificate = data / "agent.crt"
     key = data / "agent.key"
     names = ",".join(f"DNS:{node}" for node in nodes)
-    output("openssl", "req", "-x509", *NEW_KEY, "-days", "2", "-subj", "/CN=agent", "-keyout", key, "-out", certificate,
-           "-CA", pki / "ca.crt", "-CAkey", pki / "ca.key",
-           "-addext", "basicConstraints=CA:FALSE", "-addext", f"subjectAltName={names}")
+    commands.run("openssl", "req", "-x509", *NEW_KEY, "-days", "2", "-subj", "/CN=agent", "-keyout", key, "-out", certificate,
+                 "-CA", pki / "ca.crt", "-CAkey", pki / "ca.key",
+                 "-addext", "basicConstraints=CA:FALSE", "-addext", f"subjectAltName={names}")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificate, key)
     return tls

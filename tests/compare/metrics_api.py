@@ -1,10 +1,10 @@
 """Skiff's metrics API beside the answers that metrics_api.yaml states for metrics-server."""
 
-import metrics_agent
-from answers import compare_objects, masked
-from client import JSON, MERGE, Client
-from session import Session
-from values import HERE, Json, load, merged, pick
+from . import metrics_agent
+from .answers import compare_objects, masked
+from .client import JSON, MERGE, Client
+from .session import Session
+from .values import HERE, Json, load, merged, pick
 
 NAME = "metrics-api"
 API = "/apis/metrics.k8s.io/v1beta1"

@@ -9,14 +9,14 @@ from collections.abc import Callable
 from typing import NamedTuple
 from urllib.parse import urljoin
 
-from answers import Difference, masked
-from client import Client
-from control_planes import until
-from real_nodes import await_kubelet
-from real_pods import for_real_node
-from session import Session
-from steps import Actor, Step
-from values import Json, diff, pick
+from .answers import Difference, masked
+from .client import Client
+from .control_planes import until
+from .real_nodes import await_kubelet
+from .real_pods import for_real_node
+from .session import Session
+from .steps import Actor, Step
+from .values import Json, diff, pick
 
 PART = "node"
 NAMESPACE = "measured"

@@ -17,13 +17,13 @@ import threading
 import time
 from typing import NamedTuple
 
-from answers import Difference
-from client import Client
-from real_nodes import await_kubelet
-from real_pods import for_real_node
-from session import Session, in_parallel
-from steps import Actor, Step, read_scripts
-from values import ABSENT
+from .answers import Difference
+from .client import Client
+from .real_nodes import await_kubelet
+from .real_pods import for_real_node
+from .session import Session, in_parallel
+from .steps import Actor, Step, read_scripts
+from .values import ABSENT
 
 PART = "states"
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io"

@@ -8,9 +8,13 @@ import tarfile
 from functools import partial
 from pathlib import Path
 
-from client import Client
-from control_planes import ADDRESS, SKIFF, ControlPlane, Skiff, Upstream, output, until
-from values import pick
+from harness import commands
+from harness.lab import Lab
+from harness.namespaces import PRIVATE_ADDRESS
+
+from .client import Client
+from .control_planes import ControlPlane, Skiff, Upstream, until
+from .values import pick
 
 IMAGE = "skiff-example/busybox:latest"
 CNI = os.environ.get("CNI_BIN", "/usr/lib/cni")
@@ -21,18 +25,24 @@ PROXY_FLAGS = ["--proxy-mode=nftables", "--hostname-override=real", "--oom-score
                "--conntrack-tcp-timeout-established=0", "--conntrack-tcp-timeout-close-wait=0"]
 
 
-class SkiffLab(Skiff):
-    def start_api(self) -> None:
-        output(SKIFF, "lab", "up", "--nodes", "1", "--dir", self.data / "lab")
-        self.read_kubeconfig(self.data / "lab/admin.kubeconfig")
+class SkiffInLab(Skiff):
+    """A master and a node, as two processes in a lab."""
+
+    def __init__(self, data: Path, logs: Path) -> None:
+        super().__init__(data, logs)
+        self.lab = Lab(data, logs / "lab")
+
+    def start_api(self, *flags: str) -> None:
+        self.lab.up("--nodes=1", *flags)
+        self.read_kubeconfig(self.lab.kubeconfig)
 
     def stop(self) -> None:
         super().stop()
-        output(SKIFF, "lab", "down", "--dir", self.data / "lab")
+        self.lab.close()
 
 
 class WithKubelet(ControlPlane):
-    node_address = ADDRESS
+    node_address = PRIVATE_ADDRESS
 
     def start_kubelet(self, pod_cidr: str, *flags: str, masquerades: bool = False) -> None:
         for cgroup in self.cgroups():
@@ -95,7 +105,7 @@ def await_kubelet(upstream: Client) -> None:
 
 def write_images(path: Path) -> None:
     """Archives the image from Docker, and the same layers once more as a sandbox that sleeps."""
-    output("docker", "save", "-o", path, IMAGE)
+    commands.run("docker", "save", "-o", path, IMAGE)
     with tarfile.open(path) as archive:
         saved = {entry.name: file.read() for entry in archive if (file := archive.extractfile(entry))}
     image = json.loads(saved["manifest.json"])[0]

@@ -3,12 +3,12 @@
 import json
 from collections import Counter
 
-from real_nodes import IMAGE, await_kubelet
-from report import Listed
-from scenes import Scene, State
-from session import Session, in_parallel
-from steps import Actor, Step, read_scripts
-from values import Json, pick
+from .real_nodes import IMAGE, await_kubelet
+from .report import Listed
+from .scenes import Scene, State
+from .session import Session, in_parallel
+from .steps import Actor, Step, read_scripts
+from .values import Json, pick
 
 # Members of a status that name the machine, its runtime or a time.
 INCOMPARABLE = {

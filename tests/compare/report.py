@@ -1,24 +1,40 @@
-"""Judges the recorded cases against differences.yaml. As a program, it judges the last run again."""
+"""Judges recorded cases against differences.yaml. As a program, it prints the figures and differences of the last run."""
 
 import argparse
 import json
 import re
-import sys
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
-from answers import COUNTED, FAILING, VERDICTS, Difference
-from values import HERE, REPOSITORY, Json, load
+from harness.settings import TARGET, path_from
 
-RESULTS = REPOSITORY / "target/compare"
+from .answers import COUNTED, FAILING, VERDICTS, Difference
+from .values import HERE, Json, load
+
+RESULTS = path_from("RESULTS", TARGET / "compare")
 GENERATED = ["create", "protobuf", "update", "mistakes"]
 DOCUMENTS = ["examples", "manifests"]
 PARTS = ["tables", "sequences", "scenes", "scores", "node", "states", "pods", "swap", *GENERATED, *DOCUMENTS, "retired"]
 LEAST_SAME_VERDICTS = 0.998
 REASONS = {"meant", "version", "left"}
 PATTERNS = {"case", "where", "upstream", "skiff"}
+
+
+class Case(NamedTuple):
+    part: str
+    kind: str
+    name: str
+    found: list[Difference]
+
+
+def read_cases(results: Path) -> Iterator[Case]:
+    for part in PARTS:
+        file = results / f"{part}.jsonl"
+        for case in map(json.loads, file.read_text().splitlines() if file.exists() else []):
+            yield Case(part, case["kind"], case["name"], [Difference(*fields) for fields in case["found"]])
 
 
 def text(value: Json) -> str:
@@ -60,47 +76,52 @@ class Listed:
         return False
 
 
-def judge(results: Path, is_complete: bool, shown: Sequence[str] = FAILING) -> bool:
-    """Prints the differences that are not listed and the figures. Returns whether the run passes."""
-    listed = Listed()
-    counts: dict[str, Counter[str]] = defaultdict(Counter)
-    unlisted: list[tuple[str, str, Difference]] = []
-    for part in PARTS:
-        file = results / f"{part}.jsonl"
-        for case in map(json.loads, file.read_text().splitlines() if file.exists() else []):
-            kind, name = case["kind"], f"{part} {case['name']}"
-            found = [Difference(*fields) for fields in case["found"]]
-            new = [difference for difference in found if not listed.covers(kind, name, difference)]
-            unlisted += [(kind, name, difference) for difference in new if difference.category in shown]
-            counts[part].update(["cases", gravest(new) or ("listed" if gravest(found) else "alike")])
-            counts[part]["same verdict"] += gravest(found) not in VERDICTS
+class Report:
+    """The judgement on some cases."""
 
-    print_groups(unlisted)
-    columns = ["cases", "same verdict", "alike", "listed", *COUNTED]
-    print(f"\n{'':10}" + "".join(f"  {column:>5}" for column in columns))
-    for part, count in counts.items():
-        print(f"{part:10}" + "".join(f"  {count[column]:{max(5, len(column))}}" for column in columns))
-    for entry in listed.entries:
-        if is_complete and not entry.uses:
-            print(f"unused in differences.yaml: {', '.join(entry.kinds)}: {entry.fields}")
-    failures = check_limits(counts)
-    print("\n".join(f"FAILED: {failure}" for failure in failures) or "passed", f"(cases and logs: {results})")
-    return not failures
+    def __init__(self, cases: Iterable[Case]) -> None:
+        self.listed = Listed()
+        # For each part, the number of cases by their gravest difference that is not listed.
+        self.counts: dict[str, Counter[str]] = defaultdict(Counter)
+        self.unlisted: list[tuple[str, str, Difference]] = []
+        for part, kind, name, found in cases:
+            full_name = f"{part} {name}"
+            new = [difference for difference in found if not self.listed.covers(kind, full_name, difference)]
+            self.unlisted += [(kind, full_name, difference) for difference in new]
+            self.counts[part].update(["cases", gravest(new) or ("listed" if gravest(found) else "alike")])
+            self.counts[part]["same verdict"] += gravest(found) not in VERDICTS
 
+    def total(self, column: str, parts: Sequence[str] = PARTS) -> int:
+        return sum(count[column] for part, count in self.counts.items() if part in parts)
 
-def check_limits(counts: dict[str, Counter[str]]) -> list[str]:
-    failures = [] if counts else ["no case ran"]
-    if failing := sum(count[category] for count in counts.values() for category in FAILING):
-        failures.append(f"{failing} cases have another verdict or object that differences.yaml does not list")
-    for part in DOCUMENTS:
-        if other := counts[part]["cases"] - counts[part]["same verdict"]:
-            failures.append(f"{other} cases of the {part} have another verdict")
-    same, cases = (sum(counts[part][column] for part in GENERATED) for column in ("same verdict", "cases"))
-    if cases:
-        print(f"generated cases with the same verdict: {same} of {cases} ({same / cases:.2%})")
-        if same / cases < LEAST_SAME_VERDICTS:
-            failures.append(f"fewer than {LEAST_SAME_VERDICTS:.1%} of the generated cases have the same verdict")
-    return failures
+    def other_verdicts(self, parts: Sequence[str]) -> int:
+        """Counts the cases that one server accepts and the other server refuses, whether they are listed or not."""
+        return self.total("cases", parts) - self.total("same verdict", parts)
+
+    def unused_entries(self) -> list[str]:
+        return [f"{', '.join(entry.kinds)}: {entry.fields}" for entry in self.listed.entries if not entry.uses]
+
+    def figures(self) -> str:
+        columns = ["cases", "same verdict", "alike", "listed", *COUNTED]
+        lines = []
+        for part, count in self.counts.items():
+            lines.append(f"{part}: " + ", ".join(f"{count[column]} {column}" for column in columns if count[column]))
+        return "\n".join(lines)
+
+    def examples(self, categories: Sequence[str]) -> str:
+        """Describes one example for the unlisted differences of each shape."""
+        groups = defaultdict(list)
+        for kind, name, difference in self.unlisted:
+            if difference.category in categories:
+                messages = re.sub(r'"[^"]*"|-?\d+', "", f"{difference.upstream} {difference.skiff}")
+                groups[kind, difference.category, difference.where or messages[:140]].append((name, difference))
+        lines = []
+        for (kind, category, _), members in sorted(groups.items()):
+            name, example = members[0]
+            lines.append(f"{kind}: {category} x{len(members)} {example.where} in {name[:200]}")
+            lines.append(f"    upstream {text(example.upstream)[:300]}")
+            lines.append(f"    skiff    {text(example.skiff)[:300]}")
+        return "\n".join(lines)
 
 
 def gravest(found: list[Difference]) -> str | None:
@@ -108,21 +129,16 @@ def gravest(found: list[Difference]) -> str | None:
     return next((category for category in COUNTED if category in categories), None)
 
 
-def print_groups(unlisted: list[tuple[str, str, Difference]]) -> None:
-    """Prints one example for the differences of each shape."""
-    groups = defaultdict(list)
-    for kind, name, difference in unlisted:
-        messages = re.sub(r'"[^"]*"|-?\d+', "", f"{difference.upstream} {difference.skiff}")
-        groups[kind, difference.category, difference.where or messages[:140]].append((name, difference))
-    for (kind, category, _), members in sorted(groups.items()):
-        name, example = members[0]
-        print(f"{kind}: {category} x{len(members)} {example.where} in {name[:200]}")
-        print(f"    upstream {text(example.upstream)[:300]}\n    skiff    {text(example.skiff)[:300]}")
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--show", nargs="*", choices=[*COUNTED, "message", "empty"], default=FAILING)
+    report = Report(read_cases(RESULTS))
+    print(report.examples(parser.parse_args().show), report.figures(), sep="\n\n")
+    cases = report.total("cases", GENERATED)
+    print(f"generated cases with the same verdict: {cases - report.other_verdicts(GENERATED)} of {cases}")
+    for entry in report.unused_entries():
+        print(f"unused in differences.yaml: {entry}")
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--results", type=Path, default=RESULTS)
-    parser.add_argument("--show", nargs="*", choices=[*COUNTED, "message", "empty"], default=FAILING)
-    arguments = parser.parse_args()
-    sys.exit(0 if judge(arguments.results, True, arguments.show) else 1)
+    main()

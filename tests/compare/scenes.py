@@ -8,12 +8,12 @@ import json
 import re
 import time
 
-import kubelet
-from answers import FAILING, VERDICTS, Difference, compare, compare_objects, masked
-from report import Listed
-from session import Session, in_parallel
-from steps import PATIENCE_SECONDS, Actor, Step, read_scripts
-from values import Json, holds, pick
+from . import kubelet
+from .answers import FAILING, VERDICTS, Difference, compare, compare_objects, masked
+from .report import Listed
+from .session import Session, in_parallel
+from .steps import PATIENCE_SECONDS, Actor, Step, read_scripts
+from .values import Json, holds, pick
 
 # Objects by resource.
 State = dict[str, list[Json]]

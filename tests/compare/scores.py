@@ -8,11 +8,11 @@ import re
 import time
 from random import Random
 
-from answers import compare_objects
-from client import MERGE, Client
-from control_planes import Upstream, until
-from session import Session
-from values import Json, merged, pick
+from .answers import compare_objects
+from .client import MERGE, Client
+from .control_planes import Upstream, until
+from .session import Session
+from .values import Json, merged, pick
 
 ROUNDS, PODS = 12, 25
 # Skiff keeps the points of five nodes.

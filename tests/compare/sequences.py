@@ -3,14 +3,11 @@
 Two more sequences are programs, because they compare more than the JSON of two answers: curl.py and metrics_api.py.
 """
 
-import certificates
-import curl
-import metrics_api
-import webhook
-from answers import Answer, Difference, compare
-from session import Session, in_parallel
-from steps import Actor, Step, is_awaited, read_scripts
-from values import Json, pick
+from . import certificates, curl, metrics_api, webhook
+from .answers import Answer, Difference, compare
+from .session import Session, in_parallel
+from .steps import Actor, Step, is_awaited, read_scripts
+from .values import Json, pick
 
 
 def run(session: Session) -> None:

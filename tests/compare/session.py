@@ -8,9 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from answers import Answer, Difference, compare
-from client import JSON, Client
-from values import Json
+from .answers import Answer, Difference, compare
+from .client import JSON, Client
+from .report import Case
+from .values import Json
 
 
 def in_parallel[T, R](work: Callable[[T], R], items: Iterable[T], threads: int = 6) -> list[R]:
@@ -24,6 +25,8 @@ class Session:
     skiff: Client
     results: Path
     only: str
+    # The cases of the part that is running. The files in `results` have the cases of the whole run.
+    cases: list[Case] = field(default_factory=list)
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def wants(self, name: str) -> bool:
@@ -38,6 +41,7 @@ class Session:
             case["request"] = request
         with self.lock, open(self.results / f"{part}.jsonl", "a") as file:
             print(json.dumps(case), file=file)
+            self.cases.append(Case(part, kind, name, found))
 
     def send(self, part: str, kind: str, name: str, method: str, path: str, body: Json, media: str = JSON) -> Answer:
         """Sends a request to both, records it as a case, and returns upstream's answer."""

@@ -3,12 +3,14 @@
 import base64
 import json
 import re
-import time
+from contextlib import suppress
 from typing import NamedTuple
 
-import certificates
-from answers import Answer
-from client import (
+from harness.waiting import TimedOut, eventually
+
+from . import certificates
+from .answers import Answer
+from .client import (
     APPLY,
     DEFINITIONS,
     JSON,
@@ -18,8 +20,8 @@ from client import (
     Client,
     collection,
 )
-from session import Session
-from values import HERE, Json, holds, load, merged, pick
+from .session import Session
+from .values import HERE, Json, holds, load, merged, pick
 
 VERBS = {
     "get": ("GET", JSON),
@@ -102,9 +104,7 @@ class Actor:
         return collection(self.resources[plural], self.namespace) + target.removeprefix(plural) if plural else target
 
     def perform(self, step: Step) -> Answer:
-        deadline = time.monotonic() + PATIENCE_SECONDS
-        while not is_awaited(answer := self.send(step), step.options.get("until")) and time.monotonic() < deadline:
-            time.sleep(0.3)
+        answer = self.send_until_awaited(step)
         for name, path in step.options.get("save", {}).items():
             value = pick(answer.body, path)
             is_encoded = value and path.startswith("data.") and self.kind(step) == "Secret"
@@ -112,6 +112,18 @@ class Actor:
         if step.verb == "create" and answer.ok and self.path(step.target).startswith(DEFINITIONS):
             self.client.await_definition(answer.body["metadata"]["name"])
         return answer
+
+    def send_until_awaited(self, step: Step) -> Answer:
+        """Returns the last answer. If that is not the awaited answer, the comparison shows it."""
+        answers = []
+
+        def has_awaited_answer() -> bool:
+            answers.append(self.send(step))
+            return is_awaited(answers[-1], step.options.get("until"))
+
+        with suppress(TimedOut):
+            eventually(f"the answer to `{step}`", has_awaited_answer, seconds=PATIENCE_SECONDS, pause=0.3)
+        return answers[-1]
 
     def send(self, step: Step) -> Answer:
         method, media = VERBS[step.verb]

@@ -6,13 +6,16 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-import go_types
-from answers import Difference
-from changes import reference
-from client import Client
-from control_planes import output, until
-from session import Session
-from values import ABSENT, HERE, REPOSITORY, Json, diff, load
+from harness import commands
+from harness.settings import REPOSITORY
+
+from . import go_types
+from .answers import Difference
+from .changes import reference
+from .client import Client
+from .control_planes import until
+from .session import Session
+from .values import ABSENT, HERE, Json, diff, load
 
 Table = dict[str, Json]
 RBAC = "/apis/rbac.authorization.k8s.io/v1"
@@ -120,7 +123,7 @@ def check_components(session: Session) -> None:
     """Compares components.yaml with the lists in the programs' help texts, in both directions."""
 
     def names(program: str, introduction: str) -> set[str]:
-        return set(re.findall(re.escape(introduction) + r"([\w, -]+)", output(program, "--help"))[0].strip().split(", "))
+        return set(re.findall(re.escape(introduction) + r"([\w, -]+)", commands.run(program, "--help"))[0].strip().split(", "))
 
     manager = "kube-controller-manager"
     enabled = {

@@ -1,34 +1,50 @@
-"""Starts Kubernetes' control plane and Skiff's, sends both the same requests, and reports the differences."""
+"""Starts Kubernetes' control plane and Skiff's, and sends both the same requests. Each part is a test."""
 
-import argparse
 import os
-import signal
-import sys
-import tempfile
-import time
-from collections.abc import Callable
+import warnings
 from contextlib import ExitStack
-from pathlib import Path
 
-import documents
-import generated
-import node_routes
-import pod_states
-import real_pods
-import report
-import scenes
-import scores
-import sequences
-import swap
-import tables
-from client import Client
-from control_planes import Skiff, Upstream, until
-from real_nodes import SkiffLab, UpstreamWithKubelet
-from session import Session
-from values import HERE, REPOSITORY, load
+import pytest
 
-# In this order: the tables need new clusters, and `create` needs the seeds not to be stored yet.
-PARTS = {
+from harness.directories import claim, scratch_directory
+from harness.namespaces import enter_private_network
+from harness.preparation import first_in_path, prepare, require_program, selected
+from harness.settings import REPOSITORY, SKIFF, TARGET, path_from
+
+from . import (
+    documents,
+    generated,
+    node_routes,
+    pod_states,
+    real_pods,
+    report,
+    scenes,
+    scores,
+    sequences,
+    swap,
+    tables,
+)
+from .answers import FAILING
+from .client import Client
+from .control_planes import Skiff, Upstream, until
+from .real_nodes import SkiffInLab, UpstreamWithKubelet
+from .report import (
+    DOCUMENTS,
+    GENERATED,
+    LEAST_SAME_VERDICTS,
+    RESULTS,
+    Report,
+    read_cases,
+)
+from .session import Session
+from .values import HERE, load
+
+# A pattern for the names of seeds, sequences, scenes and files.
+ONLY = os.environ.get("ONLY", "")
+
+# These parts share two clusters, in this order: the tables need new clusters, and `create` needs the seeds not to be
+# stored yet.
+SHARING_PARTS = {
     "tables": tables.run,
     "sequences": sequences.run,
     "scenes": scenes.run,
@@ -36,85 +52,112 @@ PARTS = {
     "protobuf": generated.protobuf,
     "update": generated.update,
     "examples": lambda session: documents.run(session, "examples", REPOSITORY / "examples"),
-    "scores": scores.run,
-    "node": node_routes.run,
-    "states": pod_states.run,
-    "pods": real_pods.run,
+    "manifests": lambda session: documents.run(session, "manifests", path_from("MANIFESTS", REPOSITORY)),
 }
-WITH_NODES = (UpstreamWithKubelet, SkiffLab)
-# Parts that need clusters of their own.
-APART = {"scores": (scores.UpstreamWithScores, Skiff), "node": WITH_NODES, "states": WITH_NODES, "pods": WITH_NODES}
+# Each of these parts gets new clusters, with nodes that run containers.
+PARTS_WITH_NODES = {"node": node_routes.run, "states": pod_states.run, "pods": real_pods.run, "swap": swap.run}
+PARTS = SHARING_PARTS | {"scores": scores.run} | PARTS_WITH_NODES
 
 
-def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--parts", nargs="*", choices=[*PARTS, "swap"], default=[*PARTS, "swap"])
-    parser.add_argument("--only", default="", help="a pattern for the names of seeds, sequences, scenes and files")
-    parser.add_argument("--manifests", type=Path, help="a directory with further YAML files, at any depth")
-    parser.add_argument("--results", type=Path, default=report.RESULTS, help="the directory for cases and logs")
-    arguments = parser.parse_args()
-    if arguments.manifests and not arguments.manifests.is_dir():
-        parser.error(f"{arguments.manifests} is not a directory")
-    return arguments
+def parameters():
+    """The parts that the variable PARTS names, or else all parts. The part `manifests` runs if MANIFESTS is set."""
+    chosen = set(os.environ.get("PARTS", "").split() or PARTS) - {"manifests"}
+    if os.environ.get("MANIFESTS"):
+        chosen.add("manifests")
+    # An unknown name becomes a test that fails.
+    names = [name for name in PARTS if name in chosen] + sorted(chosen - PARTS.keys())
+    return [pytest.param("shared" if name in SHARING_PARTS else name, name, id=name) for name in names]
 
 
-def copy_default_classes(session: Session) -> None:
-    """Gives upstream the classes that Skiff starts with."""
-    session.both(lambda client: client.ensure_namespace("default"))
-    for path in ("/apis/storage.k8s.io/v1/storageclasses", "/apis/networking.k8s.io/v1/ingressclasses"):
-        until(f"Skiff's {path}", lambda path=path: session.copy_to_upstream(path))
+@pytest.mark.parametrize(("session", "part"), parameters(), indirect=["session"], scope="module")
+def test_part(session, part):
+    session.cases.clear()
+    PARTS[part](session)
+    for client in (session.upstream, session.skiff):
+        client.plane.check_alive()
+
+    if ONLY and not session.cases:
+        pytest.skip(f"ONLY={ONLY} selects no case of this part")
+    assert ONLY or any(case.part == part for case in session.cases), "the part has compared nothing; check its input files"
+    judged = Report(session.cases)
+    print(judged.figures())
+    if examples := judged.examples(FAILING):
+        pytest.fail(f"differences.yaml does not list these differences; the cases are in {RESULTS}\n{examples}", pytrace=False)
+    assert judged.other_verdicts(DOCUMENTS) == 0, "a document must have the same verdict, even if the difference is listed"
 
 
-def run_on_new_clusters(parts: dict[str, Callable[[Session], None]], results: Path, only: str) -> None:
-    first = next(iter(parts))
-    upstream, skiff = APART.get(first, (Upstream, Skiff))
-    logs = results / first if first in APART else results
+@pytest.fixture(scope="module")
+def parts(request):
+    parts = selected(request, "part")
+    unknown = set(parts) - PARTS.keys()
+    assert not unknown, f"PARTS names an unknown part; choose among {', '.join(PARTS)}"
+    assert "manifests" not in parts or path_from("MANIFESTS", REPOSITORY).is_dir(), "MANIFESTS must name a directory"
+    return parts
+
+
+@pytest.fixture(scope="module")
+def isolated(parts):
+    """Installs Kubernetes' programs, and enters a network namespace without a route."""
+    require_program(SKIFF)
+    if PARTS_WITH_NODES.keys() & parts:
+        prepare("scripts/install-deps", "--beside-upstream")
+        prepare("scripts/build-images")
+    prepare("scripts/with-upstream", "true")
+    enter_private_network()
+    os.environ.setdefault("GOGC", "400")  # Upstream answers faster with fewer collections.
+    with first_in_path(TARGET / "upstream/bin"):
+        yield
+
+
+@pytest.fixture(scope="module")
+def results(isolated, parts):
+    """The directory for cases and logs. At the end, this fixture checks the limits that concern all parts together."""
+    with claim(RESULTS):
+        for part in report.PARTS:
+            (RESULTS / f"{part}.jsonl").unlink(missing_ok=True)
+        yield RESULTS
+        judged = Report(read_cases(RESULTS))
+
+    is_complete = not ONLY and PARTS.keys() - {"manifests"} <= set(parts)
+    for entry in judged.unused_entries() if is_complete else []:
+        warnings.warn(f"unused in differences.yaml: {entry}", stacklevel=1)
+    assert judged.total("cases") > 0, "no case ran"
+    same_verdicts = judged.total("same verdict", GENERATED)
+    generated_cases = judged.total("cases", GENERATED)
+    assert same_verdicts >= LEAST_SAME_VERDICTS * generated_cases, "too many generated cases have another verdict"
+
+
+@pytest.fixture(scope="module")
+def session(results, request):
+    """New clusters, either for all sharing parts or for the one part that the parameter names."""
+    logs = results if request.param == "shared" else results / request.param
     logs.mkdir(exist_ok=True)
-    with ExitStack() as cleanup:
-        data = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="skiff-compare-")))
-        planes = upstream(data, logs, load(HERE / "components.yaml")["features"]), skiff(data, logs)
+    with scratch_directory("skiff-compare-") as data, ExitStack() as cleanup:
+        planes = control_planes(request.param, data, logs)
         for plane in planes:
             cleanup.callback(plane.stop)
             plane.start_api()
             plane.start_controllers()
-        session = Session(Client(planes[0]), Client(planes[1]), results, only)
-        copy_default_classes(session)
-        for name, part in parts.items():
-            began = time.monotonic()
-            part(session)
-            if not only and not (results / f"{name}.jsonl").exists():
-                raise RuntimeError(f"the part {name} has compared nothing; check its input files")
-            print(f"{name} took {time.monotonic() - began:.0f} s", flush=True)
-        for plane in planes:
-            plane.check_alive()
+        session = Session(Client(planes[0]), Client(planes[-1]), results, ONLY)
+        if len(planes) == 2:
+            copy_default_classes(session)
+        yield session
 
 
-def main() -> bool:
-    arguments = parse_arguments()
-    parts = {name: part for name, part in PARTS.items() if name in arguments.parts}
-    is_complete = parts == PARTS and not arguments.only
-    if arguments.manifests:
-        parts["manifests"] = lambda session: documents.run(session, "manifests", arguments.manifests)
-    results = arguments.results
-    results.mkdir(parents=True, exist_ok=True)
-    for part in report.PARTS:
-        (results / f"{part}.jsonl").unlink(missing_ok=True)
-
-    for ending in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(ending) != signal.SIG_IGN:
-            signal.signal(ending, signal.default_int_handler)
-    os.environ.setdefault("GOGC", "400")  # Upstream answers faster with fewer collections.
-    apart = [{name: parts.pop(name)} for name in APART if name in parts]
-    for group in filter(None, [parts, *apart]):
-        run_on_new_clusters(group, results, arguments.only)
-    if "swap" in arguments.parts:
-        swap.run(results, arguments.only)
-    return report.judge(results, is_complete)
+def control_planes(name, data, logs):
+    """Returns Kubernetes' control plane and Skiff's. The part `swap` has only one cluster, which consists of both."""
+    features = load(HERE / "components.yaml")["features"]
+    if name == "swap":
+        return [swap.MixedCluster(data, logs)]
+    if name == "scores":
+        return [scores.UpstreamWithScores(data, logs, features), Skiff(data, logs)]
+    if name in PARTS_WITH_NODES:
+        return [UpstreamWithKubelet(data, logs, features), SkiffInLab(data, logs)]
+    return [Upstream(data, logs, features), Skiff(data, logs)]
 
 
-if __name__ == "__main__":
-    try:
-        sys.exit(0 if main() else 1)
-    except (RuntimeError, OSError) as error:
-        print(f"error: {error}", file=sys.stderr)
-        sys.exit(2)
+def copy_default_classes(session):
+    """Gives upstream the classes that Skiff starts with."""
+    session.both(lambda client: client.ensure_namespace("default"))
+    for path in ("/apis/storage.k8s.io/v1/storageclasses", "/apis/networking.k8s.io/v1/ingressclasses"):
+        until(f"Skiff's {path}", lambda path=path: session.copy_to_upstream(path))

@@ -8,7 +8,6 @@ import yaml
 
 Json = Any
 HERE = Path(__file__).resolve().parent
-REPOSITORY = HERE.parent.parent
 ABSENT = "<absent>"
 
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from values import Json
+from .values import Json
 
 ENCODINGS = {
     "base64": lambda data: base64.b64encode(data).decode(),

@@ -1,45 +1,11 @@
-"""A lab whose users open the dashboard."""
+"""A user of a lab, who runs skiffctl and opens the dashboard."""
 
-import json
 import os
 import shutil
-import signal
-from pathlib import Path
 
-from lab import STOP_SIGNALS, Lab
-from samples import SLEEP, container, deployment
+from harness.settings import REPOSITORY
 
-TARGET = Path(__file__).resolve().parents[2] / "target"
-SKIFF = Path(os.environ.get("SKIFF") or TARGET / "release/skiff").absolute()
-RESULTS = Path(os.environ.get("RESULTS") or TARGET / "dashboard").absolute()
-
-
-class DashboardLab(Lab):
-    def __init__(self, name):
-        assert os.geteuid() == 0, "a lab needs root"
-        assert os.access(SKIFF, os.X_OK), f"{SKIFF} is missing; run `make build`"
-        super().__init__(SKIFF, RESULTS / name)
-
-    def up(self, *flags):
-        # pytest stops and runs its clean-up only after a KeyboardInterrupt.
-        for number in STOP_SIGNALS:
-            signal.signal(number, signal.default_int_handler)
-        # A run that was killed with SIGKILL has left its lab.
-        if self.directory.exists():
-            self.lab("down")
-        self.lab("up", *flags)
-
-    def machine(self, name):
-        """Returns a machine's entry in `skiff lab status`."""
-        status = json.loads(self.run("skiff", "lab", "status", "-o", "json"))
-        return next(machine for machine in status["machines"] if machine["name"] == name)
-
-    def close(self):
-        super().close()
-        self.claim.close()
-        # The other labs of this run still need Ctrl-C.
-        for number in STOP_SIGNALS:
-            signal.signal(number, signal.default_int_handler)
+from .samples import SLEEP, container, deployment
 
 
 class Account:
@@ -48,7 +14,7 @@ class Account:
     def __init__(self, lab, namespace, kubeconfig=None):
         self.lab = lab
         self.namespace = namespace
-        self.flags = [f"--kubeconfig={kubeconfig or lab.environment['KUBECONFIG']}", f"--namespace={namespace}"]
+        self.flags = [f"--kubeconfig={kubeconfig or lab.kubeconfig}", f"--namespace={namespace}"]
         self.servers = []
 
     def run(self, *arguments, given=""):
@@ -75,7 +41,7 @@ class Account:
 
     def start_dashboard(self, *flags):
         """Starts `skiffctl dashboard`, and returns its address."""
-        page_dir = [f"--page-dir={os.environ['PAGE_DIR']}"] if "PAGE_DIR" in os.environ else []
+        page_dir = [f"--page-dir={REPOSITORY / os.environ['PAGE_DIR']}"] if os.environ.get("PAGE_DIR") else []
         server = self.lab.start("skiffctl", *self.flags, "dashboard", "--url", *page_dir, *flags)
         self.servers.append(server)
         address = server.stdout.readline().strip()

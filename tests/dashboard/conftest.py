@@ -2,14 +2,17 @@
 
 import contextlib
 import itertools
+import shutil
 
 import pytest
 from selenium.common.exceptions import WebDriverException
 
-pytest.register_assert_rewrite("dashboard_lab", "page")
+from harness.lab import Lab
+from harness.preparation import first_in_path, prepare
+from harness.settings import TARGET
 
-from dashboard_lab import RESULTS, Account, DashboardLab
-from page import Page
+from .account import Account
+from .page import RESULTS, Page
 
 namespace_numbers = itertools.count(1)
 
@@ -32,14 +35,24 @@ def pytest_runtest_call(item):
                 page.driver.save_screenshot(RESULTS / f"{item.name}.png")
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package", autouse=True)
+def prepared():
+    prepare("scripts/install-deps", "--dashboard")
+    prepare("scripts/build-images", "--dashboard")
+    # Debian has no package of Firefox's WebDriver.
+    prefix = TARGET / "geckodriver"
+    with first_in_path(prefix / "bin"):
+        if not shutil.which("geckodriver"):
+            assert shutil.which("micromamba"), "geckodriver comes from conda-forge; install micromamba"
+            prepare("micromamba", "create", "--yes", "--prefix", prefix, "--override-channels", "--channel=conda-forge", "geckodriver")
+        yield
+
+
+@pytest.fixture(scope="package")
 def lab():
-    lab = DashboardLab("shared")
-    try:
+    with Lab(RESULTS / "shared") as lab:
         lab.up("--nodes=2")
         yield lab
-    finally:
-        lab.close()
 
 
 @pytest.fixture
@@ -55,9 +68,8 @@ def admin(lab):
 @pytest.fixture
 def own_lab():
     """A lab that the test starts itself, with `up`."""
-    lab = DashboardLab("own")
-    yield lab
-    lab.close()
+    with Lab(RESULTS / "own") as lab:
+        yield lab
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 import os
 import shutil
 import socket
-import time
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
 from selenium import webdriver
@@ -16,7 +15,12 @@ from selenium.common.exceptions import (
 )
 from selenium.webdriver import ActionChains, Keys
 from selenium.webdriver.common.by import By
-from wire import PATIENCE
+
+from harness.settings import PATIENCE, TARGET, path_from
+from harness.waiting import TimedOut, eventually
+
+# The directory for screenshots and the labs.
+RESULTS = path_from("RESULTS", TARGET / "dashboard")
 
 # The page redraws itself at any time, so these errors only mean "not yet".
 NOT_YET = (
@@ -43,30 +47,9 @@ IS_ANSWERED = """return import("./link.js").then(async ({ isWaiting }) => {
 })"""
 
 
-def eventually(check, describe=str, seconds=PATIENCE):
-    """Repeats `check` until it returns something true, and returns that. `describe` explains a failure."""
-    deadline = time.monotonic() + seconds
-    while True:
-        try:
-            if result := check():
-                return result
-        except NOT_YET:
-            pass
-        assert time.monotonic() < deadline, f"not within {seconds} s: {describe()}"
-        time.sleep(0.1)
-
-
-def stays(check, seconds):
-    """Asserts that `check` is true for the whole time."""
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        assert check()
-        time.sleep(0.1)
-
-
 def program(name):
     path = shutil.which(name)
-    assert path, f"{name} is missing; `make dashboard` installs it"
+    assert path, f"{name} is not in PATH; install it"
     return path
 
 
@@ -133,7 +116,11 @@ class Page:
         return self.run(VISIBLE_TEXTS, selector)
 
     def until(self, check, what, seconds=PATIENCE):
-        return eventually(check, lambda: f"{what}; the page shows {self.texts('#link, main, aside, #slow')}", seconds)
+        try:
+            return eventually(what, check, seconds=seconds, tolerates=NOT_YET)
+        except TimedOut as timeout:
+            timeout.add_note(f"The page shows {self.texts('#link, main, aside, #slow')}")
+            raise
 
     def see(self, selector, text="", seconds=PATIENCE):
         """Waits for a visible element that contains `text`."""
@@ -174,7 +161,7 @@ class Page:
 
     def answer(self, *, yes):
         """Waits for a question of the browser, answers it, and returns its text."""
-        question = eventually(lambda: self.driver.switch_to.alert, lambda: "a question")
+        question = eventually("a question", lambda: self.driver.switch_to.alert, tolerates=NOT_YET)
         text = question.text
         (question.accept if yes else question.dismiss)()
         return text

@@ -1,12 +1,13 @@
 """Manifests for the tests. No pod makes its node ask a registry for an image."""
 
 import json
-from pathlib import Path
+
+from harness.settings import REPOSITORY
 
 BUSYBOX = "skiff-example/busybox:latest"
 # This image has bash, less, top and vim.basic.
 TERMINAL_IMAGE = "skiff-test/terminal:v1"
-GUESTBOOK = Path(__file__).resolve().parents[2] / "examples/guestbook"
+GUESTBOOK = REPOSITORY / "examples/guestbook"
 MAX_LABEL = 63
 SERVE = "echo serving; exec httpd -f -p 8080 -h /etc"
 SLEEP = "exec sleep 3600"

@@ -4,8 +4,10 @@ import itertools
 import re
 
 import pytest
-from dashboard_lab import Account
-from page import stays
+
+from harness.waiting import stays
+
+from .account import Account
 
 RBAC_TEXT = re.compile(r"forbidden|system:serviceaccount|cannot \w+ resource|Unauthorized", re.IGNORECASE)
 class_numbers = itertools.count(1)

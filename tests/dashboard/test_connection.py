@@ -5,10 +5,12 @@ import signal
 from urllib.parse import urlsplit
 
 import pytest
-from dashboard_lab import Account
-from page import stays
-from samples import BUSYBOX
-from wire import SLOWDOWN
+
+from harness.settings import SLOWDOWN
+from harness.waiting import stays
+
+from .account import Account
+from .samples import BUSYBOX
 
 NO_ANSWER = "The master does not answer."
 BANNER_IS_ON_TOP = "return document.elementFromPoint(innerWidth / 2, 10).closest('#link') !== null"

@@ -4,8 +4,9 @@ import base64
 import json
 
 import pytest
-from samples import BUSYBOX
 from selenium.webdriver import Keys
+
+from .samples import BUSYBOX
 
 EDITOR = "textarea.editor"
 ANYWAY = "[value='Save my changes anyway']"

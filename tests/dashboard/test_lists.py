@@ -1,7 +1,8 @@
 """The overview and the lists."""
 
 import pytest
-from samples import container, oversized_pod, pod, service
+
+from .samples import container, oversized_pod, pod, service
 
 LONG_NAME = "a-pod-whose-name-goes-on-and-on-" * 4 + "and-ends"
 

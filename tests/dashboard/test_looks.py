@@ -1,7 +1,7 @@
 """Every view and tab fits into a laptop's and a phone's window. The screenshots are saved in `looks/`."""
 
-from dashboard_lab import RESULTS
-from samples import (
+from .page import RESULTS
+from .samples import (
     CRASH,
     container,
     guestbook,

@@ -3,8 +3,10 @@
 import re
 
 import pytest
-from dashboard_lab import Account
-from page import stays
+
+from harness.waiting import stays
+
+from .account import Account
 
 MASTERS = ["master-1", "master-2", "master-3"]
 

@@ -1,10 +1,12 @@
 """The details panel: its buttons, its messages, and the tabs that follow an object."""
 
 import pytest
-from page import eventually
-from samples import CRASH, container, deployment, manifest, pod, service
 from selenium.webdriver import Keys
 from selenium.webdriver.support.select import Select
+
+from harness.waiting import eventually
+
+from .samples import CRASH, container, deployment, manifest, pod, service
 
 CONTAINER_MENU = "select[aria-label=Container]"
 REPLICAS = "input[aria-label=Replicas]"
@@ -124,7 +126,7 @@ def test_the_question_before_a_deletion_names_what_else_is_deleted(admin, page):
     assert "The kind Service is deleted with its 2 objects." in question
     assert "2 services: lunch, tea" in question
     page.see_no("aside")
-    eventually(lambda: "services.example.org" not in admin.run("get", "crd", "-o", "name"))
+    eventually("the end of the definition", lambda: "services.example.org" not in admin.run("get", "crd", "-o", "name"))
     assert admin.run("get", "deploy/web", "-o", "name")
 
 
@@ -145,7 +147,7 @@ def test_a_service_follows_its_selector_and_opens_only_a_port_that_answers(admin
     page.see_no("aside .error")
     press(page, "Open port 80")
     page.see(".outcome", "is a port-forward")
-    eventually(lambda: len(page.driver.window_handles) == 2)
+    eventually("a second tab", lambda: len(page.driver.window_handles) == 2)
     # The new tab hides the dashboard, which then rests.
     dashboard = page.driver.current_window_handle
     page.driver.switch_to.window(next(tab for tab in page.driver.window_handles if tab != dashboard))
@@ -174,7 +176,8 @@ def test_logs_events_and_usage_lead_to_the_crashing_container(admin, page):
     crasher = container("worker", CRASH, resources={"limits": {"memory": "64Mi"}})
     admin.apply(pod("duo", container("sidecar"), crasher) + pod("solo", crasher))
     admin.apply(pod("late", initContainers=[container("migrate", CRASH)]))
-    eventually(lambda: int(admin.field("pod/duo", ".status.containerStatuses[?(@.name=='worker')].restartCount") or 0))
+    restarts = ".status.containerStatuses[?(@.name=='worker')].restartCount"
+    eventually("the worker's restart", lambda: int(admin.field("pod/duo", restarts) or 0))
     address = admin.start_dashboard()
 
     page.open(address, open=f"Pod/{admin.namespace}/duo", tab="Logs")

@@ -3,8 +3,9 @@
 import re
 
 import pytest
-from samples import BUSYBOX, SLEEP, TERMINAL_IMAGE, container, pod
 from selenium.webdriver import ActionChains, Keys
+
+from .samples import BUSYBOX, SLEEP, TERMINAL_IMAGE, container, pod
 
 # The rows that lie inside the terminal's visible area.
 VISIBLE_ROWS = """const area = document.querySelector(".terminal .screen")?.getBoundingClientRect();

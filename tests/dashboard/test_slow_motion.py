@@ -1,7 +1,8 @@
 """Slow motion, as the teacher and the students see it."""
 
 import pytest
-from samples import deployment, service
+
+from .samples import deployment, service
 
 STEP = "#slow button[value=Step]"
 IS_SPOTLIGHT_IN_VIEW = """

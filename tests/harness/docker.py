@@ -5,8 +5,10 @@ this Docker removes the bridge `docker0` there.
 """
 
 import subprocess
-import time
 from pathlib import Path
+
+from . import commands
+from .waiting import eventually
 
 START_SECONDS = 60
 
@@ -17,7 +19,7 @@ class OwnDocker:
         self.logs = logs
         self.socket = directory / "docker.sock"
         self.containerd_socket = directory / "containerd.sock"
-        self.daemons: dict[str, subprocess.Popen[bytes]] = {}
+        self.daemons: dict[str, subprocess.Popen[str]] = {}
 
     def start(self, *images: str) -> None:
         """Starts both daemons, and copies the images from the machine's own Docker."""
@@ -25,7 +27,7 @@ class OwnDocker:
         self.start_containerd()
         self.start_dockerd()
         archive = self.directory / "images.tar"
-        subprocess.run(["docker", "save", "--output", archive, *images], check=True)
+        commands.run("docker", "save", "--output", archive, *images)
         self.run("load", "--input", archive)
 
     def start_containerd(self) -> None:
@@ -68,20 +70,15 @@ class OwnDocker:
 
     def run(self, *arguments: str | Path) -> str:
         """Runs the command `docker` against this Docker, and returns the output."""
-        command = ["docker", f"--host=unix://{self.socket}", *map(str, arguments)]
-        return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+        return commands.run("docker", f"--host=unix://{self.socket}", *arguments).strip()
 
     def spawn(self, program: str, *arguments: str | Path) -> None:
         with open(self.logs / f"own-{program}.log", "a") as log:
-            command = [program, *map(str, arguments)]
             # In a new session, Ctrl-C does not reach the daemon, which is still needed for the clean-up.
-            self.daemons[program] = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            self.daemons[program] = commands.start(
+                program, *arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
 
     def wait_until_succeeds(self, *command: str | Path) -> None:
-        deadline = time.monotonic() + START_SECONDS
-        while subprocess.run(command, capture_output=True, check=False).returncode != 0:
-            if time.monotonic() > deadline:
-                raise RuntimeError(f"Docker or containerd has not started; their logs are in {self.logs}")
-            time.sleep(0.1)
+        what = f"the start of Docker and containerd, whose logs are in {self.logs}"
+        eventually(what, lambda: commands.run(*command), seconds=START_SECONDS, tolerates=(commands.CommandFailed,))

@@ -1,116 +1,124 @@
-"""A lab of two nodes, and the processes that the runner starts for it."""
+"""A `skiff lab`, and the processes that a test starts for it."""
 
-import fcntl
 import json
 import os
 import shutil
-import signal
 import subprocess
 import threading
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
-from wire import PATIENCE
+from . import commands
+from .commands import Result, Word
+from .directories import claim
+from .preparation import require_program, require_root
+from .settings import PATIENCE, SKIFF
 
-# Faults strike the servers' node, so that the runner keeps its way to the clients.
-CLIENT_NODE, SERVER_NODE = "node-1", "node-2"
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+type Object = dict[str, Any]
 
-
-def ignore_signals() -> None:
-    for number in STOP_SIGNALS:
-        signal.signal(number, signal.SIG_IGN)
-
-
-def exit_on_signal(number: int, _: object) -> None:
-    """Unwinds the main thread once, so that a second Ctrl-C does not interrupt the clean-up."""
-    ignore_signals()
-    raise SystemExit(128 + number)
+# Seconds for a command that must succeed.
+TIMEOUT = 4 * PATIENCE
 
 
 class Lab:
-    def __init__(self, skiff: Path, results: Path) -> None:
-        self.skiff, self.results, self.directory = skiff, results, results / "lab"
-        self.environment = os.environ | {
-            "SKIFF_LAB_DIR": str(self.directory),
-            "KUBECONFIG": str(self.directory / "admin.kubeconfig"),
-        }
-        self.lock = threading.Lock()
-        self.processes: list[subprocess.Popen[str]] = []
-        self.is_closed = False
-        results.mkdir(parents=True, exist_ok=True)
-        self.claim = (results / "lock").open("w")
-        try:
-            fcntl.flock(self.claim, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise SystemExit(f"error: another run uses {results}; wait for it, or choose another with --results") from None
-        for log in results.glob("*.log"):
-            log.unlink()
+    """Use it in a `with` statement. `up` starts the machines, and the end of the statement removes them.
 
-    def up(self) -> None:
-        for number in STOP_SIGNALS:
-            signal.signal(number, exit_on_signal)
+    The lab's files are below `home`. The machines' logs stay in `logs`, which by default is the same directory.
+    """
+
+    def __init__(self, home: Path, logs: Path | None = None, skiff: Path = SKIFF) -> None:
+        require_root()
+        require_program(skiff)
+        self.home = home
+        self.logs = logs or home
+        self.skiff = skiff
+        self.directory = home / "lab"
+        self.kubeconfig = self.directory / "admin.kubeconfig"
+        self.environment = os.environ | {
+            "PATH": f"{home / 'bin'}:{os.environ['PATH']}",
+            "SKIFF_LAB_DIR": str(self.directory),
+            "KUBECONFIG": str(self.kubeconfig),
+        }
+        self.is_closed = False
+        self._lock = threading.Lock()
+        self._processes: list[subprocess.Popen[str]] = []
+
+        self._claim = claim(home)
+        self._link_programs()
+        self.logs.mkdir(parents=True, exist_ok=True)
+        for log in self.logs.glob("*.log"):
+            log.unlink()
         # A run that was killed with SIGKILL has left its lab.
-        if self.directory.exists():
-            self.lab("down")
-        self.lab("up", "--nodes", "2")
+        self._remove_machines()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def up(self, *flags: Word) -> None:
+        self.lab("up", *flags)
 
     def close(self) -> None:
-        """Ends the runner's processes, keeps the machines' logs, and removes the lab."""
-        ignore_signals()
-        with self.lock:
-            self.is_closed = True
-        for process in self.processes:
-            process.kill()
-            process.wait()
-        try:
-            for log in self.directory.glob("*.log"):
-                shutil.copy(log, self.results)
-        finally:
-            down = [str(self.skiff), "lab", "down"]
-            done = subprocess.run(down, env=self.environment, capture_output=True, text=True, start_new_session=True, check=False)
-        if done.returncode:
-            raise SystemExit(f"error: {done.stderr}repeat `{self.skiff} lab down --dir {self.directory}`")
+        """Ends the started processes, keeps the machines' logs, and removes the lab."""
+        with commands.uninterrupted(), self._claim:
+            with self._lock:
+                self.is_closed = True
+            for process in self._processes:
+                process.kill()
+                process.wait()
+            try:
+                for log in self.directory.glob("*.log"):
+                    shutil.copy(log, self.logs)
+            finally:
+                self._remove_machines()
 
-    def start(self, program: str, *arguments: str) -> subprocess.Popen[str]:
-        """Starts skiff, skiffctl or an absolute path in a session of its own, where Ctrl-C does not reach it."""
-        with self.lock:
+    def start(self, *words: Word, **options: Any) -> subprocess.Popen[str]:
+        """Starts a command that ends with the lab at the latest. `skiff` and `skiffctl` are the programs under test."""
+        with self._lock:
             if self.is_closed:
                 raise RuntimeError("the lab is closed")
-            process = subprocess.Popen(
-                [self.skiff if program == "skiff" else self.skiff.parent / program, *arguments],
-                env=self.environment,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                text=True,
-                start_new_session=True,
-            )
-            self.processes = [process, *(other for other in self.processes if other.returncode is None)]
+            # In a session of its own, the command does not get the user's Ctrl-C.
+            process = commands.start(*words, env=self.environment, start_new_session=True, **options)
+            self._processes = [process, *(other for other in self._processes if other.returncode is None)]
         return process
 
-    def run(self, program: str, *arguments: str, given: str = "") -> str:
-        process = self.start(program, *arguments)
-        output, errors = process.communicate(given, timeout=4 * PATIENCE)
-        if process.returncode:
-            raise RuntimeError(f"{program} {' '.join(arguments)}: {errors.strip()}")
-        return output
+    def attempt(self, *words: Word) -> Result:
+        """Runs a command that may fail."""
+        return commands.finish(self.start(*words))
 
-    def lab(self, *arguments: str) -> None:
-        self.run("skiff", "lab", *arguments)
+    def run(self, *words: Word, given: str = "") -> str:
+        """Runs a command that must succeed, and returns its standard output."""
+        return commands.finish(self.start(*words), given, TIMEOUT).checked()
 
-    def create(self, *objects: dict[str, Any]) -> None:
+    def lab(self, *arguments: Word) -> str:
+        return self.run("skiff", "lab", *arguments)
+
+    def machine(self, name: str) -> Object:
+        """Returns a machine's entry in `skiff lab status`."""
+        machines: list[Object] = json.loads(self.lab("status", "-o", "json"))["machines"]
+        return next(machine for machine in machines if machine["name"] == name)
+
+    def create(self, *objects: Object) -> None:
         self.run("skiffctl", "create", "-f", "-", given="\n---\n".join(map(json.dumps, objects)))
 
-    def items(self, *arguments: str) -> list[dict[str, Any]]:
-        return list(json.loads(self.run("skiffctl", "get", *arguments, "-o", "json"))["items"])
+    def get(self, *arguments: str) -> Object:
+        return dict(json.loads(self.run("skiffctl", "get", *arguments, "-o", "json")))
 
-    def keep_mesh_logs(self) -> None:
-        for pod in self.items("pods", "-n", "kube-system", "-l", "app.kubernetes.io/name=skiff-mesh"):
-            log = self.start("skiffctl", "--request-timeout=2s", "-n", "kube-system", "logs", pod["metadata"]["name"])
-            # A node without power gives no log; its last one stays.
-            try:
-                if text := log.communicate(timeout=3)[0]:
-                    (self.results / f"mesh-{pod['spec']['nodeName']}.log").write_text(text)
-            except subprocess.TimeoutExpired:
-                log.kill()
+    def items(self, *arguments: str) -> list[Object]:
+        return list(self.get(*arguments)["items"])
+
+    def _link_programs(self) -> None:
+        # Under the name skiffctl, the program skiff is also the client.
+        neighbour = self.skiff.with_name("skiffctl")
+        programs = {"skiff": self.skiff, "skiffctl": neighbour if neighbour.exists() else self.skiff}
+        (self.home / "bin").mkdir(exist_ok=True)
+        for name, program in programs.items():
+            link = self.home / "bin" / name
+            link.unlink(missing_ok=True)
+            link.symlink_to(program)
+
+    def _remove_machines(self) -> None:
+        if self.directory.exists():
+            commands.run(self.skiff, "lab", "down", "--dir", self.directory, env=self.environment, start_new_session=True)

@@ -3,8 +3,10 @@
 import threading
 import time
 
-from lab import SERVER_NODE, Lab
+from harness.lab import Lab
 
+# Faults strike the servers' node, so that the test keeps its way to the clients.
+CLIENT_NODE, SERVER_NODE = "node-1", "node-2"
 PARTITION_SECONDS = 10
 
 

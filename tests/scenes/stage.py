@@ -1,17 +1,20 @@
 """One run of the scenes: a namespace with or without the mesh's label, its clients and its servers."""
 
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from faults import Fault
-from lab import CLIENT_NODE, SERVER_NODE, Lab
-from scene import CASES, CONTROL_PORT, HEADLESS, OUTSIDER, READINESS_PORT, Case
-from wire import PATIENCE, SLOWDOWN
+from harness.lab import Lab, Object
+from harness.settings import PATIENCE, SLOWDOWN
+from harness.waiting import NotYet, eventually
 
-Object = dict[str, Any]
+from .faults import CLIENT_NODE, SERVER_NODE, Fault
+from .in_pods.catalogue import CASES
+from .in_pods.scene import CONTROL_PORT, HEADLESS, OUTSIDER, READINESS_PORT, Case
+
+# The pods mount this directory at /scenes, and import it as the package `scenes`.
+IN_PODS = Path(__file__).with_name("in_pods")
 LABEL = "skiff.dev/mesh"
 NGINX_PORTS = {8080, 8081, 8082, 8083}
 
@@ -37,7 +40,7 @@ class Stage:
         """Creates the namespace, the clients and the shared servers."""
         labels = {LABEL: "enabled"} if self.has_mesh else {}
         self.lab.create({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.namespace, "labels": labels}})
-        files = {path.name: path.read_text() for path in Path(__file__).parent.iterdir() if path.suffix in (".py", ".conf")}
+        files = {path.name: path.read_text() for path in IN_PODS.iterdir() if path.suffix in (".py", ".conf")}
         self.lab.create(self.object("v1", "ConfigMap", "scenes", data=files))
         for client in ("client", OUTSIDER):
             self.lab.create(self.deployment(client, CLIENT_NODE, {"command": ["sleep", "86400"]}))
@@ -55,6 +58,7 @@ class Stage:
             "name": "main",
             "image": self.image,
             "imagePullPolicy": "Never",
+            "workingDir": "/",
             "env": [{"name": name, "value": value} for name, value in variables.items()],
             "volumeMounts": [{"name": "scenes", "mountPath": "/scenes"}],
         }
@@ -71,7 +75,7 @@ class Stage:
 
     def create_server(self, cases: list[Case]) -> None:
         name, program, is_late = server_of(cases[0]), cases[0].program, cases[0].scene.pod == "late"
-        command = ["python3", "/scenes/server.py", program, "late" if is_late else "now", *(case.name for case in cases)]
+        command = ["python3", "-m", "scenes.server", program, "late" if is_late else "now", *(case.name for case in cases)]
         probe = {"tcpSocket": {"port": READINESS_PORT}, "periodSeconds": 1, "timeoutSeconds": PATIENCE}
         numbers = {CONTROL_PORT, *(case.port for case in cases), *(NGINX_PORTS if program == "nginx" else ())}
         # These names declare no protocol, so the mesh detects it.
@@ -86,11 +90,15 @@ class Stage:
         self.lab.run("skiffctl", "-n", self.namespace, *arguments)
 
     def await_pods(self, app: str, wanted: str, fits: Callable[[list[Object]], bool]) -> list[Object]:
-        deadline = time.monotonic() + 4 * PATIENCE
-        while not fits(pods := self.lab.items("pods", "-n", self.namespace, "-l", f"app={app}")):
-            if time.monotonic() > deadline:
-                raise RuntimeError(f"{app} is not {wanted}: {[pod['status'] for pod in pods]}")
-            time.sleep(0.5)
+        pods = []
+
+        def have_come_to_fit() -> bool:
+            pods[:] = self.lab.items("pods", "-n", self.namespace, "-l", f"app={app}")
+            if not fits(pods):
+                raise NotYet([pod["status"] for pod in pods])
+            return True
+
+        eventually(f"{app} to be {wanted}", have_come_to_fit, seconds=4 * PATIENCE, pause=0.5)
         return pods
 
     def await_pod(self, app: str, wanted: str = "ready", fits: Callable[[Object], bool] = is_ready) -> str:
@@ -156,7 +164,7 @@ class Stage:
     def play(self, case: Case, perform: Callable[[str], str]) -> str:
         client = self.await_pod(OUTSIDER if case.route == OUTSIDER else "client")
         host = f"{server_of(case)}{'-headless' if case.route == HEADLESS else ''}.{self.namespace}.svc.cluster.local"
-        command = ("python3", "/scenes/client.py", case.name, host)
+        command = ("python3", "-m", "scenes.client", case.name, host)
         process = self.lab.start("skiffctl", "-n", self.namespace, "exec", "-i", client, "--", *command)
         assert process.stdin and process.stdout and process.stderr
         watchdog = threading.Timer(10 * PATIENCE, process.kill)
@@ -169,7 +177,7 @@ class Stage:
                     return rest
                 print(perform(rest), file=process.stdin, flush=True)
             errors = process.stderr.read()
-            (self.lab.results / f"{self.namespace}-{case.name.replace('/', '-')}.log").write_text(errors)
+            (self.lab.logs / f"{self.namespace}-{case.name.replace('/', '-')}.log").write_text(errors)
             complaints = [line for line in errors.splitlines() if "exit code" not in line]
             raise RuntimeError(complaints[-1][:300] if complaints else "the scene does not end")
         finally:

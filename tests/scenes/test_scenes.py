@@ -1,142 +1,135 @@
-"""Plays each scene without and with the mesh, and compares the observations."""
+"""Plays each scene without and with the mesh, and compares the observations.
 
-import argparse
-import os
-import re
+The cases of a phase play side by side in one lab, because they mostly wait, and because they share the phase's fault.
+So a fixture plays a whole phase, and each test judges the two observations of one case.
+"""
+
 import subprocess
-import sys
-import threading
-import time
-from concurrent.futures import Future, ThreadPoolExecutor
-from pathlib import Path
+from concurrent.futures import ThreadPoolExecutor
 
-from catalogue import CASES
-from differences import DIFFERENCES
-from faults import Fault
-from lab import Lab
-from scene import Case
-from stage import Stage, server_of
+import pytest
 
-REPOSITORY = Path(__file__).resolve().parents[2]
+from harness.commands import finish
+from harness.lab import Lab
+from harness.preparation import prepare, selected
+from harness.settings import TARGET
+
+from .differences import DIFFERENCES
+from .faults import Fault
+from .in_pods.catalogue import CASES
+from .stage import Stage, server_of
+
+pytestmark = pytest.mark.mesh_scenes
+
 IMAGE, QUICK_IMAGE = "skiff-test/scenes:v1", "skiff-example/python:latest"
 LISTED = {name: observation for cases in DIFFERENCES.values() for name, observation in cases.items()}
+# The power cut comes last, because its node does not return.
+PHASES = ["ordinary", "partition", "power cut"]
 # Scenes mostly wait, so two cores carry this many.
 SIDE_BY_SIDE = 16
 
 
-def parse_arguments() -> argparse.Namespace:
-    programs = Path(os.environ.get("TEST_BINARIES") or REPOSITORY / "target/release")
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", type=re.compile, default="", help="a regular expression for SCENE/ROUTE")
-    parser.add_argument("--quick", action="store_true", help="only the scenes of CI")
-    parser.add_argument("--list", action="store_true", help="print the cases and their expectations")
-    parser.add_argument("--skiff", type=Path, default=programs / "skiff", help="the program, with skiffctl beside it")
-    parser.add_argument("--results", type=Path, default=REPOSITORY / "target/scenes", help="the directory for the lab and logs")
-    return parser.parse_args()
+def phase_of(case):
+    """The slow scenes play during the whole ordinary phase."""
+    return "ordinary" if case.scene.phase == "slow" else case.scene.phase
 
 
-def complaints(case: Case, plain: str, mesh: str) -> list[str]:
-    expected, listed = case.scene.expects, LISTED.get(case.name)
-    found = []
-    if plain != expected:
-        found.append(f"without the mesh: {plain!r}, expected {expected!r}")
-    if listed is not None and mesh == expected:
-        found.append(f"with the mesh: {mesh!r} no longer differs; remove it from differences.py")
-    elif mesh != (listed or expected):
-        found.append(f"with the mesh: {mesh!r}, expected {listed or expected!r}")
-    return found
+def parameters():
+    cases = sorted(CASES.values(), key=lambda case: PHASES.index(phase_of(case)))
+    return [
+        pytest.param(phase_of(case), case, id=case.name, marks=[pytest.mark.quick_scenes] if case.scene.is_quick else [])
+        for case in cases
+    ]
 
 
-class Run:
-    def __init__(self, lab: Lab, image: str) -> None:
-        self.lab = lab
-        self.stages = [Stage(lab, image, has_mesh) for has_mesh in (False, True)]
-        self.began = time.monotonic()
-        self.lock = threading.Lock()
-        self.seen: dict[str, dict[bool, str]] = {}
-        self.failures: dict[str, list[str]] = {}
-
-    def say(self, text: str) -> None:
-        print(f"{time.monotonic() - self.began:6.1f}s  {text}", flush=True)
-
-    def play_all(self, cases: list[Case]) -> None:
-        def phase(name: str) -> list[Case]:
-            return [case for case in cases if case.scene.phase == name]
-
-        for stage in self.stages:
-            stage.set_up(cases)
-        for stage in self.stages:
-            for app in {"client", "outsider", *(server_of(case) for case in cases if case.scene.pod == "shared")}:
-                stage.await_pod(app)
-        self.say("the lab and the shared pods are ready")
-        for playing in self.start(phase("slow")) + self.start(phase("ordinary"), limit=SIDE_BY_SIDE):
-            playing.result()
-        for kind in ("partition", "power cut"):
-            if players := phase(kind):
-                self.lab.keep_mesh_logs()
-                fault = Fault(self.lab, kind, len(players) * len(self.stages))
-                started = self.start(players, fault)
-                fault.strike()
-                for playing in started:
-                    playing.result()
-        if self.failures:
-            self.lab.keep_mesh_logs()
-
-    def start(self, cases: list[Case], fault: Fault | None = None, limit: int = 1000) -> list[Future[None]]:
-        pool = ThreadPoolExecutor(limit)
-        return [pool.submit(self.play, case, stage, fault) for case in cases for stage in self.stages]
-
-    def play(self, case: Case, stage: Stage, fault: Fault | None) -> None:
-        observation = stage.observe(case, fault)
-        with self.lock:
-            seen = self.seen.setdefault(case.name, {})
-            seen[stage.has_mesh] = observation
-            if len(seen) < len(self.stages) or self.lab.is_closed:
-                return
-            if found := complaints(case, seen[False], seen[True]):
-                self.failures[case.name] = found
-                self.say(f"FAILED  {case.name}: {'; '.join(found)}")
-            elif case.name in LISTED:
-                self.say(f"listed  {case.name}: {seen[False]}; with the mesh: {seen[True]}")
-            else:
-                self.say(f"same    {case.name}: {observation}")
-
-
-def check_setup(skiff: Path, image: str) -> None:
+@pytest.mark.quick_scenes
+def test_each_listed_difference_is_a_difference_of_a_case():
     for name, observation in LISTED.items():
-        if name not in CASES or observation == CASES[name].scene.expects:
-            sys.exit(f"error: differences.py lists {name}, which is no case or no difference")
-    for program in (skiff, skiff.with_name("skiffctl")):
-        if not os.access(program, os.X_OK):
-            sys.exit(f"error: {program} is missing; run `make build`")
-    if subprocess.run(["docker", "image", "inspect", image], capture_output=True, check=False).returncode:
-        sys.exit(f"error: Docker has no image {image}; run `scripts/build-images --own-names --scenes`")
+        assert name in CASES
+        assert observation != CASES[name].scene.expects, name
 
 
-def main() -> int:
-    arguments = parse_arguments()
-    cases = [case for case in CASES.values() if arguments.only.search(case.name) and (case.scene.is_quick or not arguments.quick)]
-    if not cases:
-        sys.exit("error: no case matches; --list prints their names")
-    if arguments.list:
-        for case in cases:
-            print(f"{case.name}: {case.scene.expects}" + (f"; with the mesh: {LISTED[case.name]}" if case.name in LISTED else ""))
-        return 0
-    image = QUICK_IMAGE if arguments.quick else IMAGE
-    check_setup(arguments.skiff, image)
+@pytest.mark.parametrize(("observations", "case"), parameters(), indirect=["observations"], scope="module")
+def test_scene(observations, case):
+    without_mesh, with_mesh = observations[case.name]
+    assert without_mesh == case.scene.expects
+    if case.name in LISTED:
+        assert with_mesh != case.scene.expects, "the case no longer differs; remove it from differences.py"
+    assert with_mesh == LISTED.get(case.name, case.scene.expects)
 
-    lab = Lab(arguments.skiff.absolute(), arguments.results.resolve())
-    run = Run(lab, image)
+
+@pytest.fixture(scope="module")
+def cases(request):
+    return selected(request, "case")
+
+
+@pytest.fixture(scope="module")
+def image(cases):
+    prepare("scripts/install-deps", "--scenes")
+    if all(case.scene.is_quick for case in cases):
+        prepare("scripts/build-images")
+        return QUICK_IMAGE
+    prepare("scripts/build-images", "--scenes")
+    return IMAGE
+
+
+@pytest.fixture(scope="module")
+def lab(image, request):
+    with Lab(TARGET / "scenes") as lab:
+        lab.up("--nodes=2")
+        yield lab
+        if request.session.testsfailed:
+            keep_mesh_logs(lab)
+
+
+@pytest.fixture(scope="module")
+def stages(lab, image, cases):
+    """The namespace without the mesh, and the namespace with the mesh. Their shared pods are ready."""
+    stages = [Stage(lab, image, has_mesh=False), Stage(lab, image, has_mesh=True)]
+    for stage in stages:
+        stage.set_up(cases)
+    shared_servers = {server_of(case) for case in cases if case.scene.pod == "shared"}
+    for stage in stages:
+        for app in ["client", "outsider", *shared_servers]:
+            stage.await_pod(app)
+    return stages
+
+
+@pytest.fixture(scope="module")
+def observations(lab, stages, cases, request):
+    """Plays one phase. Returns the observations on both stages, by the name of the case."""
+    phase = request.param
+    players = [case for case in cases if phase_of(case) == phase]
+    play_count = len(players) * len(stages)
+    fault = None
+    if phase != "ordinary":
+        keep_mesh_logs(lab)
+        fault = Fault(lab, phase, play_count)
+
+    # Only the ordinary scenes take turns. The slow ones begin at once, and a fault waits for all of its players.
+    in_turns = ThreadPoolExecutor(SIDE_BY_SIDE)
+    at_once = ThreadPoolExecutor(play_count)
     try:
-        lab.up()
-        run.play_all(cases)
+        plays = {}
+        for case in players:
+            pool = in_turns if case.scene.phase == "ordinary" else at_once
+            plays[case.name] = [pool.submit(stage.observe, case, fault) for stage in stages]
+        if fault:
+            fault.strike()
+        return {name: [play.result() for play in pair] for name, pair in plays.items()}
     finally:
-        lab.close()
-    for name, found in sorted(run.failures.items()):
-        print(name, *found, sep="\n    ")
-    run.say(f"{len(cases) - len(run.failures)} of {len(cases)} cases passed; the logs are in {lab.results}")
-    return 1 if run.failures else 0
+        # After an interruption, the threads end when the lab closes.
+        for pool in (in_turns, at_once):
+            pool.shutdown(wait=False, cancel_futures=True)
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def keep_mesh_logs(lab):
+    for pod in lab.items("pods", "-n", "kube-system", "-l", "app.kubernetes.io/name=skiff-mesh"):
+        command = lab.start("skiffctl", "--request-timeout=2s", "-n", "kube-system", "logs", pod["metadata"]["name"])
+        # A node without power gives no log, so its last log stays.
+        try:
+            log = finish(command, timeout=3).stdout
+        except subprocess.TimeoutExpired:
+            continue
+        if log:
+            (lab.logs / f"mesh-{pod['spec']['nodeName']}.log").write_text(log)

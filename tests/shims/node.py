@@ -5,29 +5,18 @@ import json
 import os
 import signal
 import subprocess
-import time
+from functools import partial
 from pathlib import Path
 
-from own_docker import OwnDocker
+from harness import commands, waiting
+from harness.docker import OwnDocker
+from harness.namespaces import PRIVATE_ADDRESS, has_private_network
+from harness.settings import SKIFF, SKIFFCTL
 
-# The clean-up kills every shim that it can see.
-if "SHIM_TESTS_ARE_ISOLATED" not in os.environ:
-    raise SystemExit("these tests need namespaces of their own; run them through tests/shims/run")
-
-REPOSITORY = Path(__file__).resolve().parents[2]
-SKIFF = Path(os.environ["SKIFF"])
 IMAGE = "skiff-example/busybox:latest"
 SHIM_SOCKETS = Path("/run/containerd/s")
-LIMIT_SECONDS = 180
 
-
-def eventually(what, check):
-    """Repeats `check` until it returns something true, and returns that."""
-    deadline = time.monotonic() + LIMIT_SECONDS
-    while not (result := check()):
-        assert time.monotonic() < deadline, f"{what}: not within {LIMIT_SECONDS} s"
-        time.sleep(0.2)
-    return result
+eventually = partial(waiting.eventually, seconds=180, pause=0.2)
 
 
 def shims():
@@ -62,6 +51,8 @@ def is_ready(pod):
 
 class Node:
     def __init__(self, directory, logs, pods_per_shim):
+        # `stop` kills every shim that it can see. In a PID namespace of its own, pytest's parent is process 1.
+        assert has_private_network() and os.getppid() == 1, "a node needs the namespaces of the fixture `isolated`"
         self.data = directory / "skiff"
         self.log = logs / "skiff.log"
         self.pods_per_shim = pods_per_shim
@@ -74,9 +65,9 @@ class Node:
         self.start_skiff()
 
     def start_skiff(self):
-        command = [SKIFF, "up", *self.flags, "--node-ip=10.200.0.1", f"--pods-per-shim={self.pods_per_shim}"]
+        command = [SKIFF, "up", *self.flags, f"--node-ip={PRIVATE_ADDRESS}", f"--pods-per-shim={self.pods_per_shim}"]
         with self.log.open("a") as log:
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, text=True)
+            self.process = commands.start(*command, stdin=subprocess.DEVNULL, stderr=log)
         assert self.process.stdout.readline().startswith("skiff: ready"), self.log.read_text()
 
     def kill_skiff(self):
@@ -90,7 +81,7 @@ class Node:
                 self.kill_skiff()
             if "containerd" not in self.docker.daemons:
                 self.docker.start_containerd()
-            subprocess.run([SKIFF, "down", *self.flags], stdout=subprocess.DEVNULL, check=True)
+            commands.run(SKIFF, "down", *self.flags)
         finally:
             self.docker.stop()
             # Some tests break shims on purpose, and the next test must not count what these leave behind.
@@ -100,12 +91,11 @@ class Node:
             for socket in shim_sockets():
                 socket.unlink(missing_ok=True)
 
-    def kubectl(self, *arguments, stdin=""):
-        command = [SKIFF.with_name("skiffctl"), f"--kubeconfig={self.data}/admin.kubeconfig", *arguments]
-        return subprocess.run(command, input=stdin, stdout=subprocess.PIPE, text=True, check=True).stdout
+    def kubectl(self, *arguments, given=""):
+        return commands.run(SKIFFCTL, f"--kubeconfig={self.data}/admin.kubeconfig", *arguments, given=given)
 
     def create(self, manifests):
-        self.kubectl("create", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": manifests}))
+        self.kubectl("create", "-f", "-", given=json.dumps({"apiVersion": "v1", "kind": "List", "items": manifests}))
 
     def pods(self):
         return {pod["metadata"]["name"]: pod for pod in json.loads(self.kubectl("get", "pods", "-o", "json"))["items"]}

@@ -2,7 +2,7 @@
 
 import math
 
-from node import eventually, is_ready, pod_manifest, shim_sockets, shims
+from .node import eventually, is_ready, pod_manifest, shim_sockets, shims
 
 PODS = 500
 

@@ -4,7 +4,7 @@ import os
 import signal
 import time
 
-from node import eventually, is_ready, parent_of, pod_manifest, shim_sockets, shims
+from .node import eventually, is_ready, parent_of, pod_manifest, shim_sockets, shims
 
 # A shim repeats its report of an exit for about 15 seconds. After a longer outage of containerd, the report is lost.
 LONG_OUTAGE_SECONDS = 30

@@ -6,8 +6,10 @@ import shlex
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from guest import Guest
-from host import REPOSITORY, SKIFFCTL, WORK, eventually, run
+from harness.settings import REPOSITORY, SKIFFCTL
+
+from .guest import Guest
+from .host import WORK, eventually, run
 
 KUBECONFIG = WORK / "kubeconfig"
 SAVED = WORK / "cluster/saved"
@@ -57,7 +59,7 @@ class Cluster:
         KUBECONFIG.write_text(self.master.sh("skiff kubeconfig"))
 
     def deploy(self):
-        self.kubectl("apply -f -", input=(REPOSITORY / "tests/vm/workload.yaml").read_text())
+        self.kubectl("apply -f -", given=(REPOSITORY / "tests/vm/workload.yaml").read_text())
         self.wait_until_whole()
 
     def save(self):
@@ -88,7 +90,7 @@ class Cluster:
         image = {"image": "skiff-example/busybox:latest", "imagePullPolicy": "Never"}
         containers = [{"name": name, "command": ["sh", "-c", script], **image, **container}]
         spec = {"nodeName": node.name, "restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "containers": containers}
-        self.kubectl("apply -f -", input=json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}))
+        self.kubectl("apply -f -", given=json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}))
 
     def node_addresses(self):
         return self.field("nodes", ".items[*].status.addresses[?(@.type=='InternalIP')].address").split()

@@ -1,18 +1,62 @@
 """Fixtures: the installed cluster, or one machine. A failed test leaves the guests' journals in target/vm/logs."""
 
-import re
+import json
+import platform
+from pathlib import Path
 
 import pytest
 
-pytest.register_assert_rewrite("cluster", "guest", "laptop")
+from harness.commands import run
+from harness.directories import claim
+from harness.namespaces import enter_empty_network, enter_process_namespace
+from harness.preparation import prepare, released_program, require_program, require_root
+from harness.settings import REPOSITORY, SKIFF, SKIFFCTL
 
-from cluster import SAVED, Cluster
-from guest import Guest
+from .cluster import SAVED, Cluster
+from .guest import Guest, end
+from .host import WORK
+from .network import Network
 
-from network import Network
+
+@pytest.fixture(scope="package")
+def prepared():
+    require_root()
+    assert platform.machine() == "x86_64", "the guests and their package are x86-64; run this suite on such a machine"
+    require_program(SKIFF)
+    require_program(SKIFFCTL)
+    prepare("scripts/install-deps", "--vm")
+    prepare("scripts/build-images", "--storage")
+    with claim(WORK):
+        prepare("tests/vm/make-inputs", SKIFF, WORK)
+        yield
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
+def released(prepared):
+    return released_program()
+
+
+@pytest.fixture(scope="package")
+def e2e_program(prepared):
+    """Builds the program of tests/e2e. With these targets, the dependencies have the features of the other tests."""
+    targets = ["--workspace", "--test=programs", "--test=e2e"]
+    output = run("scripts/cargo", "test", "--no-run", *targets, "--message-format=json-render-diagnostics", cwd=REPOSITORY, timeout=None)
+    artifacts = [message for message in map(json.loads, output.splitlines()) if message.get("executable")]
+    return next(Path(artifact["executable"]) for artifact in artifacts if artifact["target"]["name"] == "e2e")
+
+
+@pytest.fixture(scope="package", autouse=True)
+def isolated(prepared, request):
+    """The guests have no way out, and end with the run."""
+    # A build may have to download, so it must happen before the network is gone.
+    for program in ["released", "e2e_program"]:
+        if any(program in item.fixturenames for item in request.session.items):
+            request.getfixturevalue(program)
+    enter_empty_network()
+    enter_process_namespace()
+
+
+@pytest.fixture(scope="package")
 def snapshot():
     if SAVED.exists():
         return
@@ -51,12 +95,3 @@ def solo(request):
             yield guest
         finally:
             end([guest], request.node.name, failed=request.session.testsfailed > failures)
-
-
-def end(guests, test, failed):
-    try:
-        for guest in guests if failed else []:
-            guest.save_journal(re.sub(r"\W+", "-", test))
-    finally:
-        for guest in guests:
-            guest.cut_power()

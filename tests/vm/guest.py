@@ -1,14 +1,16 @@
 """One virtual machine under QEMU: its power, its snapshot, and commands over SSH."""
 
 import json
+import re
 import socket
 import subprocess
 import time
 import zlib
 
-from host import REPOSITORY, WORK, eventually, run
+from harness.settings import REPOSITORY
 
-from network import NUMBERS, mac
+from .host import WORK, eventually, run
+from .network import NUMBERS, mac
 
 IMAGE = WORK / "image"
 LOGS = WORK / "logs"
@@ -150,3 +152,13 @@ class Guest:
     def save_journal(self, test):
         journal = self.sh("journalctl --no-pager --no-hostname --lines=3000", check=False)
         (LOGS / f"{test}.{self.name}.journal").write_text(journal)
+
+
+def end(guests, test, failed):
+    """Cuts the guests' power. After a failure, it saves their journals first."""
+    try:
+        for guest in guests if failed else []:
+            guest.save_journal(re.sub(r"\W+", "-", test))
+    finally:
+        for guest in guests:
+            guest.cut_power()

@@ -3,8 +3,10 @@
 import shlex
 import subprocess
 
-from guest import Guest
-from host import REPOSITORY, WORK, eventually
+from harness.settings import REPOSITORY
+
+from .guest import Guest
+from .host import WORK, eventually
 
 # The guest cannot download, so the build gets files.
 VARIABLES = "SKIFF_BASE=base:13 SKIFF_PACKAGE=skiff.deb SKIFF_IMAGES=skiff-images.tar.gz"

@@ -3,7 +3,7 @@
 import signal
 import subprocess
 
-from host import WORK, run
+from .host import WORK, run
 
 PREFIX = "192.168.56"
 # The last byte of each guest's hardware address and of its first IP address.
@@ -16,12 +16,12 @@ def mac(name):
 
 class Network:
     def __enter__(self):
-        assert not run("ip", "route"), "start the tests with tests/vm/run, and use either `solo` or `cluster` in one file"
+        assert not run("ip", "route"), "the network is in use; use either `solo` or `cluster` in one file"
         lines = ["link set lo up", "link add guests up address 52:54:00:56:00:01 type bridge"]
         lines += [f"address add {PREFIX}.1/24 dev guests"]
         for name in NUMBERS:
             lines += [f"tuntap add dev {name} mode tap", f"link set dev {name} up master guests"]
-        run("ip", "-batch", "-", input="\n".join(lines))
+        run("ip", "-batch", "-", given="\n".join(lines))
         self.addresses = {name: f"{PREFIX}.{number}" for name, number in NUMBERS.items()}
         self.write_leases()
         flags = "--keep-in-foreground --conf-file=/dev/null --pid-file --port=0 --user=root --leasefile-ro"

@@ -1,6 +1,6 @@
 """AppArmor profiles, which need a kernel that enforces them."""
 
-from host import eventually
+from .host import eventually
 
 
 def test_apparmor_is_off_only_for_the_type_unconfined(cluster):

@@ -8,11 +8,13 @@ import re
 import time
 
 import pytest
-from conftest import end
-from host import REPOSITORY, eventually
-from laptop import Laptop
 
-from network import Network
+from harness.settings import REPOSITORY
+
+from .guest import end
+from .host import eventually
+from .laptop import Laptop
+from .network import Network
 
 BARRED = ["nft_fib", "nft_fib_ipv4", "nft_fib_ipv6", "nft_fib_inet", "nft_numgen", "nft_socket"]
 BUSYBOX = {"name": "c", "image": "skiff-example/busybox:latest", "imagePullPolicy": "Never"}
@@ -47,7 +49,7 @@ def bar(guest, modules):
 
 def create(laptop, kind, name, version="v1", **fields):
     metadata = {"name": name, "labels": {"app": name}}
-    laptop.kubectl("apply --validate=false -f -", input=json.dumps({"apiVersion": version, "kind": kind, "metadata": metadata, **fields}))
+    laptop.kubectl("apply --validate=false -f -", given=json.dumps({"apiVersion": version, "kind": kind, "metadata": metadata, **fields}))
 
 
 def run_pod(laptop, name, script, spec=None, **container):
@@ -76,7 +78,7 @@ def test_start_beside_the_inner_docker(built, capsys):
     """Both times run from `docker compose up`, with new volumes, to a line in the log."""
     # A Skiff that ends at once leaves the start of Docker.
     stand_in = {"services": {"skiff": {"volumes": ["/bin/echo:/usr/bin/skiff:ro"]}}}
-    built.type("cat >alone.yaml", input=json.dumps(stand_in))
+    built.type("cat >alone.yaml", given=json.dumps(stand_in))
     seconds = {"": [], "-f compose.yaml -f alone.yaml": []}
     for _ in range(3):
         for (files, times), line in zip(seconds.items(), ["skiff: ready", "^up$"]):
@@ -145,9 +147,9 @@ def test_oom_kill(laptop):
 def test_lesson_and_its_lab(laptop):
     laptop.inside("skiff learn start services")
     laptop.inside("! skiff learn check")
-    laptop.inside("skiff learn shell", input="kubectl expose deployment web --port=80 --target-port=8080")
+    laptop.inside("skiff learn shell", given="kubectl expose deployment web --port=80 --target-port=8080")
     eventually("the check", lambda: laptop.inside("skiff learn check"))
-    laptop.open(laptop.inside("skiff learn shell 2>/dev/null | grep http", input="skiff lab open web"), "v1")
+    laptop.open(laptop.inside("skiff learn shell 2>/dev/null | grep http", given="skiff lab open web"), "v1")
     laptop.type("docker compose restart; docker compose up --wait")
     assert "lab is gone" in laptop.inside("! skiff learn check 2>&1")
     laptop.inside("skiff learn stop")
@@ -198,7 +200,7 @@ def test_down_leaves_nothing(laptop):
 def test_three_containers(laptop):
     # Under emulation the guestbook's images take minutes to load, so the nodes get a small archive.
     small = {"volumes": ["./busybox.tar:/usr/share/skiff/skiff-images.tar.gz:ro"]}
-    laptop.type("cat >busybox.yaml", input=json.dumps({"services": {"node-1": small, "node-2": small}}))
+    laptop.type("cat >busybox.yaml", given=json.dumps({"services": {"node-1": small, "node-2": small}}))
     laptop.type(f"docker save -o busybox.tar {BUSYBOX['image']}; {NODES} up --wait", timeout=1200)
     laptop.type("docker exec skiff-master skiff kubeconfig >kubeconfig")
     container = {**BUSYBOX, "command": ["sh", "-c", "echo $NODE >/tmp/index.html; exec httpd -f -h /tmp"]}

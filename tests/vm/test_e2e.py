@@ -2,19 +2,20 @@
 
 import os
 import shlex
-from pathlib import Path
 
 import pytest
-from host import REPOSITORY, run
+
+from harness.settings import REPOSITORY
+
+from .host import run
 
 SETTINGS = "TEST_BINARIES=/usr/bin TEST_SLOWDOWN=15 SKIFF_TEST_SKIP=kubectl-1.20 TMPDIR=/var/tmp"
 GROUPS = "pods pod_errors volumes node_pressure kubectl_streams"
 
 
 @pytest.fixture(scope="module")
-def guest(solo, tmp_path_factory):
-    programs = (REPOSITORY / "target/test-programs/e2e").read_text().splitlines()
-    solo.put(next(Path(line.split(" ", 2)[2]) for line in programs if line.startswith("tests e2e ")), "e2e")
+def guest(solo, e2e_program, tmp_path_factory):
+    solo.put(e2e_program, "e2e")
     # The program looks for files where it was built.
     files = tmp_path_factory.mktemp("e2e") / "files.tar"
     run("tar", "-cf", files, REPOSITORY / "examples", REPOSITORY / "tests/e2e")

@@ -2,8 +2,8 @@
 
 import re
 
-from cluster import FOOTPRINT, each, fetch
-from host import REPOSITORY, eventually
+from .cluster import FOOTPRINT, each, fetch
+from .host import eventually
 
 
 def test_guests_are_what_people_have(cluster, capsys):
@@ -34,7 +34,7 @@ def test_an_ordinary_user_gets_access(cluster):
 
 def test_guestbook_runs_across_nodes(cluster):
     each(cluster.nodes, lambda node: node.load_images("skiff-example/redis:v1", "skiff-example/flask-web:v1"))
-    cluster.kubectl("apply -f examples/guestbook", cwd=REPOSITORY)
+    cluster.kubectl("apply -f examples/guestbook")
     eventually("the guestbook", lambda: cluster.field("deployments", ".items[*].status.readyReplicas") == "2 1")
     nodes = {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in cluster.get("pods -l app=flask-app")}
     assert sorted(nodes.values()) == ["node-1", "node-2"]

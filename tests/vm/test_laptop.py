@@ -1,9 +1,9 @@
 """The laptop's day of tests/e2e/laptop, with NetworkManager, systemd-resolved and WireGuard."""
 
 import shlex
-import time
 
-from test_e2e import SETTINGS, guest  # noqa: F401
+from .host import eventually
+from .test_e2e import SETTINGS, guest  # noqa: F401
 
 # The guest gives up its cards, and so answers only when the day is over.
 DAY = f"""sleep 5; systemctl stop 'systemd-networkd*'
@@ -17,9 +17,11 @@ DAY = f"""sleep 5; systemctl stop 'systemd-networkd*'
 
 def test_laptop_lives_a_day(guest):  # noqa: F811
     guest.sh(f"echo {shlex.quote(DAY)} >day; systemd-run --same-dir --setenv=HOME bash day")
-    deadline = time.monotonic() + 45 * 60
-    while "test result" not in (said := guest.sh("cat day.log", check=False)):
-        assert time.monotonic() < deadline, f"the day does not end; see {guest.console}"
-        time.sleep(10)
+
+    def finished_log():
+        log = guest.sh("cat day.log", check=False)
+        return log if "test result" in log else None
+
+    said = eventually(f"the end of the day, which {guest.console} shows", finished_log, seconds=45 * 60, pause=10)
     print(said)
     assert "ok. 1 passed" in said.splitlines()[-1]

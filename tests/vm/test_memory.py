@@ -1,6 +1,6 @@
 """Memory on cgroup v2: limits, eviction, the OOM killer, and a kernel without the controller."""
 
-from host import eventually
+from .host import eventually
 
 LIMITED = {"limits": {"memory": "32Mi"}}
 OVERRUN = "dd if=/dev/zero of=/dev/null bs=60M count=1"

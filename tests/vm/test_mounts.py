@@ -2,8 +2,8 @@
 
 import json
 
-from host import eventually
-from test_shared import create
+from .host import eventually
+from .test_shared import create
 
 KUBELET = "/var/lib/kubelet"
 POD = "mounter"

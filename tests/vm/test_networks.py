@@ -1,8 +1,9 @@
 """New addresses, firewalls and a VPN."""
 
 import pytest
-from cluster import each
-from host import eventually
+
+from .cluster import each
+from .host import eventually
 
 
 def renew(guest, address):

@@ -2,8 +2,8 @@
 
 import json
 
-from cluster import Cluster
-from host import eventually
+from .cluster import Cluster
+from .host import eventually
 
 
 def start(cluster: Cluster, name: str, script: str, source: dict[str, object], sub_path: str = "") -> None:
@@ -16,7 +16,7 @@ def start(cluster: Cluster, name: str, script: str, source: dict[str, object], s
 
 
 def apply(cluster: Cluster, kind: str, name: str, spec: object) -> None:
-    cluster.kubectl("apply -f -", input=json.dumps({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec}))
+    cluster.kubectl("apply -f -", given=json.dumps({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec}))
 
 
 def test_nfs_through_a_reboot_and_a_silent_server(cluster: Cluster) -> None:

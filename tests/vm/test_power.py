@@ -7,9 +7,9 @@ import json
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import each
-from guest import Guest
-from host import eventually
+from .cluster import each
+from .guest import Guest
+from .host import eventually
 
 
 def test_reboot_of_each_machine(cluster):

@@ -4,12 +4,11 @@ import base64
 from collections.abc import Iterator
 
 import pytest
-from cluster import Cluster, each
-from conftest import end
-from guest import Guest
-from host import eventually
 
-from network import Network
+from .cluster import Cluster, each
+from .guest import Guest, end
+from .host import eventually
+from .network import Network
 
 FLAGS = "--tls-san skiff.home.test --backup-dir /var/backups/skiff --backup-keep 5"
 
@@ -50,8 +49,8 @@ def test_a_dead_first_machine_is_recovered(pair: Cluster) -> None:
     # The new machine has the dead one's address, and only these two files.
     first.cut_power()
     start_empty(first)
-    first.sh("base64 -d >skiff.backup", input=backup)
-    first.sh("base64 -d >recovery.key", input=key)
+    first.sh("base64 -d >skiff.backup", given=backup)
+    first.sh("base64 -d >recovery.key", given=key)
     print(first.sh("skiff restore skiff.backup --recovery-key recovery.key --install 2>&1"))
 
     # The kubeconfig and the other node are those from before the accident.

@@ -4,8 +4,9 @@ import json
 from typing import Any
 
 import pytest
-from guest import Guest
-from host import eventually
+
+from .guest import Guest
+from .host import eventually
 
 # The image has no flock, so pods run their node's.
 LIBRARIES = "/host/lib/x86_64-linux-gnu"
@@ -27,7 +28,7 @@ CACHING_WRITER = """while sleep 0.1; do echo; done | awk '{
 
 
 def create(cluster: Any, kind: str, name: str, version: str = "v1", **fields: object) -> None:
-    cluster.kubectl("apply -f -", input=json.dumps({"apiVersion": version, "kind": kind, "metadata": {"name": name}, **fields}))
+    cluster.kubectl("apply -f -", given=json.dumps({"apiVersion": version, "kind": kind, "metadata": {"name": name}, **fields}))
 
 
 def claim(cluster: Any, name: str, **parameters: str) -> None:

@@ -1,12 +1,13 @@
 """Shared shims with cgroup v2 and systemd. On node-1 each pod has its own shim, and on node-2 eight pods share one."""
 
 import json
-import os
-from pathlib import Path
 
 import pytest
-from cluster import each
-from host import eventually
+
+from harness.settings import SKIFF
+
+from .cluster import each
+from .host import eventually
 
 OVERRUN = "dd if=/dev/zero of=/dev/null bs=60M count=1"
 # The workload has two pods on node-1, and one pod on node-2. The fixture adds two pods to each node.
@@ -42,7 +43,7 @@ def add_pod(cluster, node, name):
         "containers": [container],
     }
     metadata = {"name": f"{node.name}-{name}", "labels": {"app": "shims"}}
-    cluster.kubectl("apply -f -", input=json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}))
+    cluster.kubectl("apply -f -", given=json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}))
 
 
 def wait_for_restarts(cluster, expected):
@@ -142,16 +143,16 @@ def test_a_reboot(cluster):
     assert_exec_and_logs_work(cluster)
 
 
-def test_the_released_agent_and_back(cluster):
+def test_the_released_agent_and_back(cluster, released):
     def switch_agents(program):
         def switch(node):
-            node.put(Path(program), "/usr/bin/skiff.new")
+            node.put(program, "/usr/bin/skiff.new")
             node.sh("mv /usr/bin/skiff.new /usr/bin/skiff; systemctl restart skiff-agent")
 
         each(cluster.nodes, switch)
 
     # The released agent adopts the pods in their shared shims. Its own pods have two shims each.
-    switch_agents(os.environ["TEST_OLD_PROGRAM"])
+    switch_agents(released)
     for node in cluster.nodes:
         add_pod(cluster, node, "third")
     wait_for_restarts(cluster, [0] * 6)
@@ -159,7 +160,7 @@ def test_the_released_agent_and_back(cluster):
     wait_for_shims(cluster, [6, 3])
 
     # The upgrade restarts no pod. A container joins its sandbox's shim when it restarts for another reason.
-    switch_agents(os.environ["SKIFF"])
+    switch_agents(SKIFF)
     cluster.assert_recovers(restarts=[0, 0, 0])
     wait_for_restarts(cluster, [0] * 6)
     wait_for_shims(cluster, [6, 3])

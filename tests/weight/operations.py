@@ -7,7 +7,6 @@ leaves out the master's start and its checkpoints.
 import base64
 import http.client
 import json
-import os
 import re
 import socket
 import ssl
@@ -18,8 +17,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
+from harness.settings import PATIENCE
+
 ROUNDS, OPERATIONS = 15, 30
-TIMEOUT = 60 * int(os.environ.get("TEST_SLOWDOWN") or 1)
+TIMEOUT = 2 * PATIENCE
 DEFAULT = "/api/v1/namespaces/default"
 
 

@@ -1,45 +1,60 @@
-"""Compares the programs' bytes and a master's allocations with ceilings.ini.
-
-    python3 tests/weight/main.py DIRECTORY_OF_THE_PROGRAMS
-"""
+"""Compares the programs' bytes and a master's allocations with ceilings.ini."""
 
 import configparser
 import platform
 import re
-import sys
 from pathlib import Path
 
-import allocations
+import pytest
+
+from harness.commands import run
+from harness.preparation import require_program
+from harness.settings import REPOSITORY, SKIFF, SKIFFCTL
+
+from .allocations import of_each_operation
 
 CEILINGS = Path(__file__).with_name("ceilings.ini")
+PROGRAMS = {"skiff": SKIFF, "skiffctl": SKIFFCTL}
 
 
-def built_with(program: Path) -> str:
+def test_skiff_needs_only_the_libraries_that_its_package_declares():
+    run(REPOSITORY / "packaging/check-libraries", SKIFF)
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_bytes(name):
+    assert_below_ceiling(f"bytes of {name}", PROGRAMS[name].stat().st_size)
+
+
+@pytest.mark.parametrize("operation", ["a get", "a create", "a scheduled pod"])
+def test_allocations(allocations, operation):
+    assert_below_ceiling(f"allocations of {operation}", allocations[operation])
+
+
+@pytest.fixture(scope="module", autouse=True)
+def programs_exist():
+    require_program(SKIFF)
+    require_program(SKIFFCTL)
+
+
+@pytest.fixture(scope="module")
+def allocations():
+    return of_each_operation(SKIFF)
+
+
+def assert_below_ceiling(name, count):
+    ceilings = configparser.ConfigParser()
+    ceilings.read_string(CEILINGS.read_text())
+    section = built_with(SKIFF)
+    if section not in ceilings:
+        pytest.skip(f"{CEILINGS.name} has no ceilings for {section}; the {name} are {count:,}")
+    ceiling = ceilings.getint(section, name)
+    print(f"{name}: {count:,} of at most {ceiling:,}")
+    assert count <= ceiling, f"the {name} are above the ceiling in {CEILINGS}; a build with RUSTFLAGS set is larger"
+
+
+def built_with(program):
     """The name of the program's section in ceilings.ini. All patch releases of a compiler share a section."""
     version = re.search(rb"rustc version (\d+\.\d+)", program.read_bytes())
-    if not version:
-        sys.exit(f"{program} does not name its compiler; build it with `make build`")
+    assert version, f"{program} does not name its compiler; build it with `make build`"
     return f"{platform.machine()}, rustc {version[1].decode()}"
-
-
-def main(programs: Path) -> None:
-    counts = {f"bytes of {name}": (programs / name).stat().st_size for name in ("skiff", "skiffctl")}
-    counts |= allocations.of_each_operation(programs / "skiff")
-
-    ceilings, section = configparser.ConfigParser(), built_with(programs / "skiff")
-    ceilings.read_string(CEILINGS.read_text())
-    if section not in ceilings:
-        print(f"SKIPPED the ceilings: {CEILINGS} has none for {section}. Counted: {counts}")
-        return
-    above = []
-    for name, count in counts.items():
-        ceiling = ceilings.getint(section, name)
-        print(f"{name:32}{count:12,} of at most {ceiling:,}")
-        if count > ceiling:
-            above.append(name)
-    if above:
-        sys.exit(f"above the ceiling: {', '.join(above)}; see {CEILINGS}. A build with RUSTFLAGS set is larger.")
-
-
-if __name__ == "__main__":
-    main(Path(sys.argv[1]))

@@ -2,9 +2,9 @@
 
 import importlib
 
-from scene import CASES
+from .scene import CASES
 
 __all__ = ["CASES"]
 
 for module in ("lifecycle", "ports", "endings", "dialects", "programs", "outages"):
-    importlib.import_module(f"scenes_{module}")
+    importlib.import_module(f".scenes_{module}", __package__)

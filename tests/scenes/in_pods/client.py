@@ -1,10 +1,10 @@
-"""Plays one scene in a client pod: client.py CASE HOST."""
+"""Plays one scene in a client pod: python3 -m scenes.client CASE HOST."""
 
 import os
 import sys
 
-from catalogue import CASES
-from scene import Server
+from .catalogue import CASES
+from .scene import Server
 
 case = CASES[sys.argv[1]]
 observation = case.scene.play(Server(sys.argv[2], case.port))

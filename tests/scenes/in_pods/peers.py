@@ -2,8 +2,8 @@
 
 import socket
 
-from scene import Peer
-from wire import response
+from .scene import Peer
+from .wire import response
 
 
 def answer_with_name(peer: Peer) -> None:

@@ -3,8 +3,8 @@
 import socket
 import subprocess
 
-from scene import Server
-from wire import PATIENCE, Connection, outcome
+from .scene import Server
+from .wire import PATIENCE, Connection, outcome
 
 # The first of these texts in psql's output gives the observation.
 FAILURES = {

@@ -1,7 +1,7 @@
 """Declares scenes, and gives them their view of the server.
 
 A scene is a function that runs in a client pod. It reaches its server through the cluster's
-network, and asks the runner on the host for changes to the cluster through standard output.
+network, and asks the test on the host for changes to the cluster through standard output.
 """
 
 import socket
@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from wire import PATIENCE, SLOWDOWN, Connection, Http2, eventually, outcome, require
+from .wire import PATIENCE, SLOWDOWN, Connection, Http2, eventually, outcome, require
 
 # The routes to the server. The outsider is a pod that stays outside the mesh, and uses the Service.
 SERVICE, HEADLESS, OUTSIDER = "service", "headless", "outsider"
@@ -66,11 +66,11 @@ class Server:
         require(pod, eventually(pod, name, 2 * PATIENCE))
 
     def change(self, action: str) -> str:
-        """Has the runner perform an action of stage.py, and waits for its end."""
+        """Has the test perform an action of stage.py, and waits for its end."""
         print("do", action, flush=True)
         answer = sys.stdin.readline()
         if not answer:
-            sys.exit("the runner has gone")
+            sys.exit("the test has gone")
         return answer.strip()
 
     def roll_out(self) -> None:

@@ -4,8 +4,8 @@ import gzip
 import http.client
 from functools import partial
 
-from scene import Peer, Server, curl, scene
-from wire import GET, PATIENCE, outcome, require, response
+from .scene import Peer, Server, curl, scene
+from .wire import GET, PATIENCE, outcome, require, response
 
 OK = b"HTTP/1.1 200 OK\r\n"
 

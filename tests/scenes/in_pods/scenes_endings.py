@@ -2,9 +2,9 @@
 
 from functools import partial
 
-from peers import answer_with_name
-from scene import ONE_TO_ONE, STILL_OPEN, Peer, Server, curl, run, scene
-from wire import (
+from .peers import answer_with_name
+from .scene import ONE_TO_ONE, STILL_OPEN, Peer, Server, curl, run, scene
+from .wire import (
     DATA,
     END_HEADERS,
     END_STREAM,

@@ -2,10 +2,10 @@
 
 import os
 
-from peers import web
-from psql import Psql
-from scene import HEADLESS, OUTSIDER, SERVICE, Peer, Server, scene
-from wire import POST, eventually, outcome, require
+from .peers import web
+from .psql import Psql
+from .scene import HEADLESS, OUTSIDER, SERVICE, Peer, Server, scene
+from .wire import POST, eventually, outcome, require
 
 SAME_POD, NEW_POD = "answered by the same pod", "answered by the new pod"
 
@@ -36,7 +36,7 @@ def rollout_nginx_http2(server: Server) -> str:
 
 @scene("grpc", NEW_POD, pod="own")
 def rollout_grpc(server: Server) -> str:
-    from with_grpc import Client
+    from .with_grpc import Client
 
     client = Client(server)
     require(SAME_POD, client.ask())
@@ -46,7 +46,7 @@ def rollout_grpc(server: Server) -> str:
 
 @scene("websocket", "close code 1001", routes=(SERVICE, OUTSIDER), pod="own")
 def rollout_websocket(server: Server) -> str:
-    from with_websockets import Client
+    from .with_websockets import Client
 
     client = Client(server)
     require("echoed", client.echoes("hello"))
@@ -98,7 +98,7 @@ def crash_within_request(server: Server) -> str:
 
 @scene("grpc", f"UNAVAILABLE, then {SAME_POD}", routes=(SERVICE, HEADLESS), pod="own")
 def crash_grpc_stream(server: Server) -> str:
-    from with_grpc import Client, Echo
+    from .with_grpc import Client, Echo
 
     client = Client(server)
     stream = Echo(client)

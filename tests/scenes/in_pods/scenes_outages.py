@@ -5,10 +5,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 
-from peers import web
-from psql import Psql
-from scene import HEADLESS, Peer, Server, scene
-from wire import GET, PATIENCE, POST, Connection, outcome, require, response
+from .peers import web
+from .psql import Psql
+from .scene import HEADLESS, Peer, Server, scene
+from .wire import GET, PATIENCE, POST, Connection, outcome, require, response
 
 # The pause exceeds the 42 s after which the mesh gives up a silent peer. The bulk exceeds the
 # buffers of three TCP connections and two hops.
@@ -85,7 +85,7 @@ def partition_postgres(server: Server) -> str:
 
 @scene("grpc", "during, OK", phase="partition")
 def partition_grpc_stream(server: Server) -> str:
-    from with_grpc import Client, Echo
+    from .with_grpc import Client, Echo
 
     stream = Echo(Client(server), seconds=8 * PATIENCE)
     require("before", stream.say("before"))
@@ -133,7 +133,7 @@ def power_cut_http_request(server: Server) -> str:
 
 @scene("grpc", "UNAVAILABLE", phase="power cut")
 def power_cut_grpc_stream(server: Server) -> str:
-    from with_grpc import Client, Echo
+    from .with_grpc import Client, Echo
 
     stream = Echo(Client(server, pings=True), seconds=8 * PATIENCE)
     require("before", stream.say("before"))

@@ -3,9 +3,9 @@
 import contextlib
 import socket
 
-from peers import web
-from scene import HEADLESS, ONE_TO_ONE, OUTSIDER, SERVICE, Server, run, scene
-from wire import PATIENCE, SLOWDOWN, eventually, outcome, require
+from .peers import web
+from .scene import HEADLESS, ONE_TO_ONE, OUTSIDER, SERVICE, Server, run, scene
+from .wire import PATIENCE, SLOWDOWN, eventually, outcome, require
 
 
 def nc_z(host: str, port: int) -> str:
@@ -52,7 +52,8 @@ def port_not_open_yet(server: Server) -> str:
 @scene("grpc", "answered by the same pod", pod="late")
 def grpc_wait_for_ready(server: Server) -> str:
     import grpc
-    from with_grpc import Client, status
+
+    from .with_grpc import Client, status
 
     client = Client(server)
     call = client.name.future(b"", wait_for_ready=True, timeout=3 * PATIENCE)

@@ -2,9 +2,9 @@
 
 import os
 
-from psql import Psql
-from scene import Server, curl, run, scene
-from wire import PATIENCE, require
+from .psql import Psql
+from .scene import Server, curl, run, scene
+from .wire import PATIENCE, require
 
 
 @scene("nginx", "exit 0: 201, same bytes by HTTP/1.1, same bytes by HTTP/2, too large: exit 0: 413")
@@ -41,7 +41,7 @@ def redis_pipeline_and_inline(server: Server) -> str:
 
 @scene("grpc", r"NOT_FOUND '100% gone' b'\\x00\\xff'; stream: OK; unanswered: DEADLINE_EXCEEDED")
 def grpc_calls(server: Server) -> str:
-    from with_grpc import Client, Echo
+    from .with_grpc import Client, Echo
 
     client = Client(server)
     stream = Echo(client)
@@ -52,7 +52,7 @@ def grpc_calls(server: Server) -> str:
 
 @scene("websocket", "echoed, echoed, close code 4000")
 def websocket_messages(server: Server) -> str:
-    from with_websockets import Client
+    from .with_websockets import Client
 
     client = Client(server)
     seen = [client.echoes("hello"), client.echoes(os.urandom(500_000))]

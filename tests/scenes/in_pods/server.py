@@ -1,4 +1,4 @@
-"""The first process of a server pod: server.py PROGRAM now|late CASE...
+"""The first process of a server pod: python3 -m scenes.server PROGRAM now|late CASE...
 
 Runs a real program, or the scripted peers of the cases. The control port takes commands
 from scenes, and the readiness port is open while the pod is to be ready.
@@ -14,9 +14,9 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from catalogue import CASES
-from scene import CONTROL_PORT, PROGRAM_PORT, READINESS_PORT, Peer, Script
-from wire import PATIENCE, Connection, Ended, eventually, require
+from .catalogue import CASES
+from .scene import CONTROL_PORT, PROGRAM_PORT, READINESS_PORT, Peer, Script
+from .wire import PATIENCE, Connection, Ended, eventually, require
 
 POSTGRES = f"""
 initdb -D /tmp/db -U postgres --no-sync --auth trust >/dev/null
@@ -28,8 +28,8 @@ PROGRAMS = {
     "nginx": ("exec nginx -e stderr -c /scenes/nginx.conf", signal.SIGQUIT),
     "postgres": (POSTGRES, signal.SIGINT),
     "redis": (f"exec redis-server --port {PROGRAM_PORT} --save '' --protected-mode no", signal.SIGTERM),
-    "grpc": ("exec python3 /scenes/with_grpc.py", signal.SIGTERM),
-    "websocket": ("exec python3 /scenes/with_websockets.py", signal.SIGTERM),
+    "grpc": ("exec python3 -m scenes.with_grpc", signal.SIGTERM),
+    "websocket": ("exec python3 -m scenes.with_websockets", signal.SIGTERM),
 }
 
 

@@ -7,7 +7,7 @@ import struct
 import time
 from collections.abc import Callable
 
-SLOWDOWN = int(os.environ.get("TEST_SLOWDOWN", "1"))
+SLOWDOWN = int(os.environ.get("TEST_SLOWDOWN") or 1)
 # The deadline of anything that is expected to happen, in seconds.
 PATIENCE = 30 * SLOWDOWN
 

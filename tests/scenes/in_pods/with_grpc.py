@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
-from scene import PROGRAM_PORT, Server
-from wire import PATIENCE
+
+from .scene import PROGRAM_PORT, Server
+from .wire import PATIENCE
 
 OPTIONS = {
     # The defaults would wait for up to two minutes between attempts.

@@ -6,8 +6,9 @@ from collections.abc import Awaitable
 from typing import Any
 
 import websockets
-from scene import PROGRAM_PORT, Server
-from wire import PATIENCE
+
+from .scene import PROGRAM_PORT, Server
+from .wire import PATIENCE
 
 
 class Client:

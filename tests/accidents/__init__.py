@@ -1,0 +1,1 @@
+"""A user's accidents and slips on three machines."""

@@ -1,0 +1,1 @@
+"""The same requests to Kubernetes and Skiff."""

@@ -1,0 +1,1 @@
+"""The same scenes without and with the mesh."""

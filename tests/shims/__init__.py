@@ -1,0 +1,1 @@
+"""Pods that share containerd's shims."""

@@ -1,0 +1,1 @@
+"""The programs' bytes and a master's allocations."""
