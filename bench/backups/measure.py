@@ -6,12 +6,19 @@ bench/README.md describes the method.
 import argparse
 import os
 import re
+import signal
 import statistics
-import subprocess
+import sys
 import tempfile
 import time
+from collections.abc import Callable
+from pathlib import Path
 
-from backup_lab import BackupLab, python_command
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
+
+from backups.backup_lab import BackupLab, install_requirements, python_command
+from harness.commands import run
+from harness.settings import number_from
 
 # Megabytes, and the number of files.
 CASES = [(250, 2_000), (250, 20_000), (2_500, 2_000), (2_500, 20_000)]
@@ -20,7 +27,7 @@ TAR_AND_GZIP = """set -o pipefail
     { tar --warning=no-file-changed -C "$0" -cf - . || [ $? = 1 ]; } | gzip -1 >"$1" && sync "$1" """
 
 
-def timed(action):
+def timed[T](action: Callable[[], T]) -> tuple[float, T]:
     """Returns the seconds that `action` takes, and its result."""
     # Otherwise the action would share the disk with the writes of the previous action.
     os.sync()
@@ -29,15 +36,15 @@ def timed(action):
     return time.monotonic() - started, result
 
 
-def measure_round(lab, volume):
+def measure_round(lab: BackupLab, volume: Path) -> dict[str, float]:
     backup_seconds, output = timed(lambda: lab.back_up(lab.files / "backup"))
     pause = re.search(r"paused pod \S+ for ([\d.]+)s", output)
     assert pause, f"the writer was not paused: {output}"
 
     archive = lab.files / "archive.tar.gz"
-    tar_seconds, _ = timed(lambda: subprocess.run(["bash", "-c", TAR_AND_GZIP, volume, archive], check=True))
-    with tempfile.TemporaryDirectory(dir=lab.results) as copy:
-        cp_seconds, _ = timed(lambda: subprocess.run(["cp", "-r", volume / "changing", copy], check=True))
+    tar_seconds, _ = timed(lambda: run("bash", "-c", TAR_AND_GZIP, volume, archive))
+    with tempfile.TemporaryDirectory(dir=lab.home) as copy:
+        cp_seconds, _ = timed(lambda: run("cp", "-r", volume / "changing", copy))
 
     figures = {
         "pause": float(pause[1]),
@@ -51,10 +58,9 @@ def measure_round(lab, volume):
     return figures
 
 
-def measure_case(megabytes, file_count, round_count):
+def measure_case(megabytes: int, file_count: int, round_count: int) -> dict[str, float]:
     """Returns the median of each figure."""
-    lab = BackupLab("measure")
-    try:
+    with BackupLab("measure") as lab:
         lab.up()
         lab.create_claim("data")
         # A slow machine should show its long pause, instead of refusing the backup.
@@ -62,17 +68,17 @@ def measure_case(megabytes, file_count, round_count):
         lab.start_pod("writer", python_command("tables", str(megabytes), str(file_count)), ["data"])
         volume = lab.directory_of("data")
         rounds = [measure_round(lab, volume) for _ in range(round_count)]
-    finally:
-        lab.close()
     return {name: statistics.median(figures[name] for figures in rounds) for name in rounds[0]}
 
 
-def main():
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="the repetitions of each measurement")
+    parser.add_argument("--rounds", type=int, default=number_from("ROUNDS", 3), help="the repetitions of each measurement")
     arguments = parser.parse_args()
     if arguments.rounds < 1:
         parser.error("--rounds must be at least 1")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    install_requirements()
 
     print(r"| volume | pause | `cp` of the changed files | `skiff backup` | `tar \| gzip -1` | backup ÷ tar | size: backup; tar |")
     print("|---|---|---|---|---|---|---|", flush=True)

@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from control_planes import PATIENCE_SECONDS, ControlPlane, until
-from real_nodes import IMAGE
+from compare.control_planes import PATIENCE_SECONDS, ControlPlane, until
+from compare.real_nodes import IMAGE
 
 Json = Any
 # Servers close connections that are idle for long.

@@ -2,9 +2,12 @@
 
 from pathlib import Path
 
-from control_planes import ADDRESS, SKIFF, Skiff, output, until
-from own_docker import OwnDocker
-from real_nodes import IMAGE
+from compare.control_planes import Skiff, until
+from compare.real_nodes import IMAGE, SkiffInLab
+from harness.commands import run
+from harness.docker import OwnDocker
+from harness.namespaces import PRIVATE_ADDRESS
+from harness.settings import SKIFF
 
 
 class SkiffWithDocker(Skiff):
@@ -14,17 +17,14 @@ class SkiffWithDocker(Skiff):
         self.socket_flag = f"--docker-socket={self.docker.socket}"
 
 
-class SkiffLab(SkiffWithDocker):
-    """A master and a node, as two processes in a lab."""
-
-    def start_api(self) -> None:
+class SkiffInLabWithDocker(SkiffWithDocker, SkiffInLab):
+    def start_api(self, *flags: str) -> None:
         self.docker.start(IMAGE)
-        output(SKIFF, "lab", "up", "--nodes", "1", "--dir", self.data / "lab", self.socket_flag)
-        self.read_kubeconfig(self.data / "lab/admin.kubeconfig")
+        super().start_api(self.socket_flag, *flags)
 
     def stop(self) -> None:
         try:
-            output(SKIFF, "lab", "down", "--dir", self.data / "lab")
+            super().stop()
         finally:
             self.docker.stop()
 
@@ -36,7 +36,7 @@ class SkiffUp(SkiffWithDocker):
 
     def start_api(self) -> None:
         self.docker.start(IMAGE)
-        self.spawn(SKIFF, "up", f"--data-dir={self.data}/skiff", f"--node-ip={ADDRESS}", self.socket_flag,
+        self.spawn(SKIFF, "up", f"--data-dir={self.data}/skiff", f"--node-ip={PRIVATE_ADDRESS}", self.socket_flag,
                    f"--pods-per-shim={self.pods_per_shim}")
         until("Skiff's kubeconfig", lambda: self.read_kubeconfig(self.data / "skiff/admin.kubeconfig"))
         until("Skiff", self.is_ready)
@@ -44,7 +44,7 @@ class SkiffUp(SkiffWithDocker):
     def stop(self) -> None:
         super().stop()
         try:
-            output(SKIFF, "down", f"--data-dir={self.data}/skiff", self.socket_flag)
+            run(SKIFF, "down", f"--data-dir={self.data}/skiff", self.socket_flag)
         finally:
             self.docker.stop()
 

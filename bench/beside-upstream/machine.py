@@ -13,11 +13,9 @@ import time
 from pathlib import Path
 
 from cluster import WORKLOAD_COMMAND, process_cpu_seconds
-from control_planes import ADDRESS, output
 
-# See prctl(2) and unshare(2).
+# See prctl(2).
 PR_SET_CHILD_SUBREAPER = 36
-CLONE_NEWNET = 0x40000000
 # These programs only give the kubelet its namespaces, so a real machine would not have them.
 HARNESS = ["unshare", "bash"]
 
@@ -35,14 +33,6 @@ def use_copies_of_docker(directory: Path) -> None:
     for program in "dockerd", "containerd", "containerd-shim-runc-v2":
         shutil.copy(shutil.which(program) or program, directory)
     os.environ["PATH"] = f"{directory}:{os.environ['PATH']}"
-
-
-def enter_new_network() -> None:
-    """Leaves behind the routes and rules of earlier clusters. The new network is like that of scripts/with-upstream."""
-    if ctypes.CDLL(None).unshare(CLONE_NEWNET):
-        raise RuntimeError("cannot create a network namespace; run this benchmark as root")
-    output("ip", "link", "set", "lo", "up")
-    output("ip", "address", "add", f"{ADDRESS}/32", "dev", "lo")
 
 
 def status_fields(pid: int) -> list[str]:

@@ -20,20 +20,24 @@ from collections.abc import Iterator
 from pathlib import Path
 from time import monotonic, sleep
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/compare"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
 
 import docker_sides
 import machine
-import real_nodes
 import services
 from cluster import Cluster, pod_spec
-from control_planes import SKIFF, ControlPlane, Skiff, Upstream, output, until
+
+from compare import real_nodes
+from compare.control_planes import ControlPlane, Skiff, Upstream, until
+from harness.commands import run
+from harness.directories import remove_tree
+from harness.namespaces import enter_private_network
+from harness.settings import SKIFF, TARGET
 
 # Titles and values. Less is better, except for rates.
 Figures = Iterator[tuple[str, float]]
 RATE = "per second"
-REPOSITORY = Path(__file__).resolve().parents[2]
-LOGS = REPOSITORY / "target/beside-upstream"
+LOGS = TARGET / "beside-upstream"
 
 
 def scaled(size: int) -> int:
@@ -87,7 +91,7 @@ def requests(cluster: Cluster) -> Figures:
     sleep(1)
     for verb, arguments in ("get", [f"{url}/one"]), ("create", ["-d", str(file), url]):
         before = cluster.cpu_seconds()
-        text = output("h2load", "-c", "32", "-m", "1", "-D", str(LOAD_SECONDS), *headers, *arguments)
+        text = run("h2load", "-c", "32", "-m", "1", "-D", str(LOAD_SECONDS), *headers, *arguments)
         cpu = cluster.cpu_seconds() - before
         good, *bad = map(int, re.findall(r"(\d+) \dxx", text))
         if not good or sum(bad) > good / 100:
@@ -177,7 +181,8 @@ def whole(cluster: Cluster) -> Figures:
     machine.keep_descendants()
     if leftovers := machine.overhead_processes():
         raise RuntimeError(f"an earlier cluster has left processes behind: {leftovers}")
-    machine.enter_new_network()
+    # A new network has none of the routes and rules of earlier clusters.
+    enter_private_network()
     cluster.plane.start_api()
     cluster.plane.start_controllers()
     cluster.await_nodes(1)
@@ -212,7 +217,7 @@ def sides_of(part: str) -> list[type[ControlPlane]]:
     if part == "whole":
         return [docker_sides.SkiffUp, docker_sides.SkiffUpSharingShims, real_nodes.UpstreamWithKubelet]
     if part in ("running", "service"):
-        return [docker_sides.SkiffLab, real_nodes.UpstreamWithKubelet]
+        return [docker_sides.SkiffInLabWithDocker, real_nodes.UpstreamWithKubelet]
     return [Skiff, Upstream]
 
 
@@ -224,12 +229,12 @@ def measure(part: str, side: type[ControlPlane]) -> Figures:
         try:
             plane.stop()
         finally:
-            output("bash", "-c", '. "$0" && remove_tree "$1"', REPOSITORY / "scripts/lib.sh", plane.data)
+            remove_tree(plane.data)
 
 
 def print_table(rows: dict[str, dict[str, list[float]]]) -> None:
-    programs = [SKIFF, "kube-apiserver", "etcd", *filter(shutil.which, ["dockerd", "containerd", "runc"])]
-    versions = [output(program, "--version").splitlines()[0] for program in programs]
+    programs = [str(SKIFF), "kube-apiserver", "etcd", *filter(shutil.which, ["dockerd", "containerd", "runc"])]
+    versions = [run(program, "--version").splitlines()[0] for program in programs]
     print(f"\n{'; '.join(versions)}; {os.cpu_count()} cores; medians where there are several values\n")
     print("| | Skiff | Kubernetes | Skiff is better by |\n|---|---|---|---|")
     for title, row in rows.items():
@@ -263,7 +268,7 @@ def main() -> int:
                 for title, value in measure(part, side):
                     rows.setdefault(title, {}).setdefault(side.name, []).append(value)
                     print(f"{side.name:8} {title}: {value:.4g}", file=sys.stderr)
-            except (RuntimeError, OSError, subprocess.CalledProcessError, http.client.HTTPException) as error:
+            except (AssertionError, RuntimeError, OSError, subprocess.TimeoutExpired, http.client.HTTPException) as error:
                 failures.append(f"NOT MEASURED: {part} on {side.name}: {error} (logs: {LOGS})")
     print_table(rows)
     print(*failures, sep="\n")

@@ -2,24 +2,25 @@
 
 import ctypes
 import http.client
-import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
-from control_planes import ADDRESS, SKIFF, ControlPlane, Upstream, output, until
-from real_nodes import PROXY_FLAGS
+from compare.control_planes import ControlPlane, Upstream, until
+from compare.real_nodes import PROXY_FLAGS, SkiffInLab
+from harness.commands import run
+from harness.namespaces import PRIVATE_ADDRESS
 
 
 def prepare_node(plane: ControlPlane) -> Path:
     """Starts kube-proxy beside a kubelet. Returns the node's network namespace."""
     if isinstance(plane, Upstream):
         # This namespace has no default route, and a packet needs a route before kube-proxy's rules see it.
-        output("ip", "route", "replace", "10.96.0.0/12", "dev", "lo", "src", ADDRESS)
+        run("ip", "route", "replace", "10.96.0.0/12", "dev", "lo", "src", PRIVATE_ADDRESS)
         plane.spawn("kube-proxy", f"--kubeconfig={plane.pki}/admin.conf", *PROXY_FLAGS)
         return Path("/proc/self/ns/net")
-    machines = json.loads(output(SKIFF, "lab", "status", "-o", "json", "--dir", plane.data / "lab"))["machines"]
-    return next(Path(f"/proc/{machine['pid']}/ns/net") for machine in machines if machine["role"] == "node")
+    assert isinstance(plane, SkiffInLab)
+    return Path(f"/proc/{plane.lab.machine('node-1')['pid']}/ns/net")
 
 
 def await_answer(node: Path, address: str, path: str, wanted: bytes) -> None:

@@ -18,10 +18,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/weight"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
 
 import real_agent
-from operations import DEFAULT, Client, master
+
+from weight.operations import DEFAULT, Client, master
 
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 PODS_PER_NODE, RENEWAL_SECONDS = 4, 10

@@ -11,9 +11,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/weight"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
 
-import operations
+from weight import operations
 
 # glibc copies large blocks with one repeated instruction, which callgrind would count for each byte.
 COPIES_IN_LOOPS = {"GLIBC_TUNABLES": "glibc.cpu.x86_rep_movsb_threshold=0x7fffffff:glibc.cpu.x86_rep_stosb_threshold=0x7fffffff"}
