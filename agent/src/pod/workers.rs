@@ -198,16 +198,4 @@ impl PodWorkers {
             .filter_map(|(_, inbox)| inbox.latest_pod())
             .collect()
     }
-
-    /// Returns the number of pods that have a worker.
-    #[cfg(test)]
-    pub(crate) fn len(&self) -> usize {
-        self.inboxes.lock().len()
-    }
-
-    /// Whether no pod has a worker.
-    #[cfg(test)]
-    pub(crate) fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
 }

@@ -16,7 +16,6 @@ pub(crate) struct Refusal {
 
 /// A problem that prevents the start or the repair of a master.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(missing_docs, reason = "`Problem::text` describes each one")]
 pub(crate) enum Problem {
     Unfinished,
     Missing,
@@ -45,7 +44,6 @@ pub(crate) enum Problem {
 /// The fix that Skiff recommends when it refuses to start or to repair a master. None of the
 /// recommended commands destroys data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(missing_docs, reason = "`Advice::text` describes each one")]
 pub(crate) enum Advice {
     /// The user must correct the command-line flags. This advice adds no text, because the error
     /// message already names the wrong flags.

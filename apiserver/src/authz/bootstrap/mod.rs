@@ -25,7 +25,7 @@ mod user_roles;
 mod tests;
 
 pub(crate) use self::ensure::ensure;
-pub use self::spec::Subject;
+pub(crate) use self::spec::Subject;
 pub(crate) use self::spec::{BindingSpec, RoleSpec};
 
 use self::spec::{bind, path_rule, role, rule};
