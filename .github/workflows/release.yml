@@ -102,5 +102,5 @@ jobs:
         run: |
           gh release create "$GITHUB_REF_NAME" target/packages/* --verify-tag --title "Skiff ${GITHUB_REF_NAME#v}" \
             --notes "See the [changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md).
-          Before you upgrade, read the [upgrade notes]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/docs/reference/upgrade-notes.md).
+          Before you upgrade, read the [checklist]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/docs/operate/upgrade.md#checklist).
           For Compose, set \`SKIFF_PUBLISHED_IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}\`."

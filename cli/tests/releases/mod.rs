@@ -35,10 +35,10 @@ fn the_objects_of_every_release_open_and_restore() {
     });
 }
 
-/// Returns the commits in the table of versions of the upgrade notes.
+/// Returns the commits in the table of releases of the upgrade guide.
 fn released_commits() -> Vec<String> {
-    let notes = include_str!("../../../docs/reference/upgrade-notes.md");
-    let lines = notes.lines().skip_while(|line| !line.starts_with("| Version | Commit |"));
+    let guide = include_str!("../../../docs/operate/upgrade.md");
+    let lines = guide.lines().skip_while(|line| !line.starts_with("| Version | Commit |"));
     let rows = lines.skip(2).take_while(|line| line.starts_with('|'));
     let commits =
         Vec::from_iter(rows.map(|row| row.split('`').nth(1).expect("a commit").to_owned()));
