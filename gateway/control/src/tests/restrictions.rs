@@ -158,16 +158,17 @@ fn a_field_that_skiff_cannot_enforce_closes_its_part() {
 
 #[test]
 fn an_ingress_that_cannot_be_decoded_rejects_its_requests() {
-    for (allowlist, is_closed) in [(json!(["10.0.0.0/8"]), true), (Value::Null, false)] {
+    for allowlist in [json!(["10.0.0.0/8"]), Value::Null] {
+        let is_list = allowlist.is_array();
         let mut ingress = crate::ingress::tests::ingress_from_words(0, "shop.x/");
         ingress["metadata"]["annotations"]["nginx.ingress.kubernetes.io/allowlist-source-range"] =
             allowlist;
         let mut cluster = Cluster::new();
         cluster.put(Kind::Ingress, "a/i", &ingress.to_string());
         let outcome = simulate_request(&cluster.node_table(), "http://shop.x/");
-        assert_eq!(outcome == RequestOutcome::Status(503), is_closed, "{ingress}");
+        assert!(outcome == RequestOutcome::Status(503), "{ingress}");
         let writes = format!("{:?}", cluster.planned_writes(Kind::Ingress, "a/i"));
-        assert_eq!(writes.contains("source-range cannot be a list"), is_closed, "{writes}");
+        assert_eq!(writes.contains("source-range cannot be a list"), is_list, "{writes}");
     }
 }
 
