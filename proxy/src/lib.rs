@@ -44,10 +44,11 @@ mod watch;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use kube::Client;
+use parking_lot::RwLock;
 use skiff_network_host::nft;
 use skiff_util::ip::{Cidrs, Family, Ips};
 use tokio_util::sync::CancellationToken;

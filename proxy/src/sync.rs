@@ -10,9 +10,9 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::RwLock;
 
 use ipnet::IpNet;
+use parking_lot::RwLock;
 use serde_json::Value as Json;
 use skiff_client::chain;
 use skiff_network_host::flows::{self, ValidEndpoints};
@@ -31,7 +31,7 @@ use crate::rules::base::{
 use crate::rules::reserved::{api_service, observe_masters};
 use crate::rules::service::NodeContext;
 use crate::rules::{Chain, Fragment, TABLE, plan_changes, plan_table_content};
-use crate::view::{ObjectName, View, lock_for_reading};
+use crate::view::{ObjectName, View};
 
 /// Manages the proxy's nftables table of one IP family. Contains the parameters for planning the
 /// table, and a record of the rules that were applied last.
@@ -248,7 +248,7 @@ impl Rules {
     ) -> Result<ValidEndpoints, NftError> {
         // The cache of Services is locked only while planning. The lock is released before `nft`
         // applies the commands.
-        let change = applied.plan_update(&lock_for_reading(view), &self.node, dirty);
+        let change = applied.plan_update(&view.read(), &self.node, dirty);
 
         nft::apply(change.commands).await?;
         self.applied = Some(applied);
@@ -263,7 +263,7 @@ impl Rules {
     ) -> Result<ValidEndpoints, NftError> {
         // Plan the ruleset, and adapt it to the networks of this host.
         let CompleteRulesetPlan { mut ruleset, applied } =
-            plan_rules_for_all_services(&lock_for_reading(view), &self.base_config, &self.node);
+            plan_rules_for_all_services(&view.read(), &self.base_config, &self.node);
         allow_packets_to_host_networks(&mut ruleset, &self.host_networks);
         masquerade_vpn_addresses(&mut ruleset, &host::vpn_addresses(self.family()));
 

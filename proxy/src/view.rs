@@ -14,7 +14,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1 as core;
@@ -402,16 +401,6 @@ impl View {
         }
         affected
     }
-}
-
-/// Locks the shared view for reading, even if the lock is poisoned.
-pub(crate) fn lock_for_reading(view: &RwLock<View>) -> RwLockReadGuard<'_, View> {
-    view.read().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Locks the shared cache of Services and endpoints for writing, even if the lock is poisoned.
-pub(crate) fn lock_for_writing(view: &RwLock<View>) -> RwLockWriteGuard<'_, View> {
-    view.write().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Extracts the fields that the proxy uses from a Service of the API.

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -22,6 +22,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::core::PartialObjectMeta;
 use kube::runtime::watcher::Config;
 use kube::{Client, ResourceExt};
+use parking_lot::RwLock;
 use skiff_client::{Api, Change, Reflector, chain, warnings};
 use skiff_network_host::nft::NftError;
 use skiff_network_host::notices::TableNotices;
@@ -38,7 +39,7 @@ use crate::host::{self, DEBOUNCE_DELAY};
 use crate::loopback;
 use crate::rules::TABLE;
 use crate::sync::Rules;
-use crate::view::{ObjectName, View, lock_for_reading, lock_for_writing, read_service, read_slice};
+use crate::view::{ObjectName, View, read_service, read_slice};
 
 /// The delay after a failed transaction, before the whole table is loaded again. The delay doubles
 /// after each further failure.
@@ -115,7 +116,7 @@ impl ClusterWatches {
     /// Decides again which ports at its external IPs each Service does not get. If the result for a
     /// Service changes, marks its rules for an update.
     fn update_denied_external_ports(&mut self) {
-        let mut view = lock_for_writing(&self.view);
+        let mut view = self.view.write();
         self.external_ips.update_denied_ports(&mut view, &mut self.dirty);
     }
 
@@ -135,7 +136,7 @@ impl ClusterWatches {
     fn record_service_change(&mut self, change: Change<Service, ObjectName>) {
         record_newest_revision(&mut self.newest_revisions.services, &change);
 
-        let mut view = lock_for_writing(&self.view);
+        let mut view = self.view.write();
         match change {
             Change::Listing => {}
             Change::Put(service) => {
@@ -163,7 +164,7 @@ impl ClusterWatches {
     fn record_slice_change(&mut self, change: Change<EndpointSlice, ObjectName>) {
         record_newest_revision(&mut self.newest_revisions.slices, &change);
 
-        let mut view = lock_for_writing(&self.view);
+        let mut view = self.view.write();
         match change {
             Change::Listing => {}
             Change::Put(slice) => {
@@ -438,8 +439,7 @@ impl ProxyState {
 
         // Update the health checks after the rules, so that a load balancer sends no packets
         // before the rules exist.
-        self.health
-            .update_health_check_servers(&lock_for_reading(&self.view), dirty.iter().flatten());
+        self.health.update_health_check_servers(&self.view.read(), dirty.iter().flatten());
 
         // After a failure, the content of the tables is unknown. Load them again after a pause.
         if let Err(err) = result {
@@ -528,7 +528,7 @@ async fn ensure_routes_to_local_services(
 ) {
     let mut desired = Vec::new();
     for rules in tables {
-        let ips = rules.locally_served_ips(&lock_for_reading(view));
+        let ips = rules.locally_served_ips(&view.read());
         desired.extend(ips);
     }
     if routed_ips.as_ref() == Some(&desired) {

@@ -5,10 +5,10 @@
 //! -- --ignored --nocapture`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::RwLock;
 use std::time::{Duration, Instant};
 
 use crate::support::{base_config, node_context};
+use parking_lot::RwLock;
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
 use skiff_test_needs::netns::Namespace;
@@ -59,7 +59,7 @@ fn one_change_among_ten_thousand_services() {
     let mut times: Vec<Duration> = node.block_on(|| async {
         let view = RwLock::new(View::default());
         for number in 0..SERVICES {
-            put_numbered_service(&mut view.write().unwrap(), number, 2);
+            put_numbered_service(&mut view.write(), number, 2);
         }
         let mut rules = Rules::new(base_config(), node_context());
         let started = Instant::now();
@@ -68,8 +68,7 @@ fn one_change_among_ten_thousand_services() {
         let mut times = Vec::new();
         for number in 0..CHANGES {
             let endpoints = 1 + (number % 2) * 2;
-            let name =
-                put_numbered_service(&mut view.write().unwrap(), number * 37 % SERVICES, endpoints);
+            let name = put_numbered_service(&mut view.write(), number * 37 % SERVICES, endpoints);
             let started = Instant::now();
             rules.apply(&view, BTreeSet::from([name])).await.unwrap();
             times.push(started.elapsed());
@@ -99,7 +98,7 @@ fn one_service_with_a_thousand_endpoints() {
         rules.apply(&view, BTreeSet::new()).await.unwrap();
         let mut steps = Vec::new();
         for endpoints in (0..=ENDPOINTS).step_by(10) {
-            let name = put_numbered_service(&mut view.write().unwrap(), 0, endpoints);
+            let name = put_numbered_service(&mut view.write(), 0, endpoints);
             let started = Instant::now();
             rules.apply(&view, BTreeSet::from([name])).await.unwrap();
             steps.push((endpoints, started.elapsed()));

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::Path;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::{base_config, create_connected_pod, dump_host_state, node_context};
+use parking_lot::RwLock;
 use skiff_network_host::connections::{self, Outcome};
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
@@ -71,7 +72,7 @@ impl TestNetwork {
             service.ports.iter().map(|port| ((port.name.clone(), port.protocol), 8080)).collect();
         let slice = Slice { ports, endpoints: endpoints.to_vec() };
         {
-            let mut view = self.view.write().unwrap();
+            let mut view = self.view.write();
             view.put_service(&name, service.clone());
             view.put_slice(&name, &name, slice);
         }
@@ -332,7 +333,7 @@ fn udp_clients_reach_new_endpoints_after_a_restart() {
     let name = ObjectName::new("shop", "web");
     let ports = BTreeMap::from([(("udp".to_owned(), Protocol::Udp), 8080)]);
     let slice = Slice { ports, endpoints: vec![local_endpoint(2)] };
-    scene.view.write().unwrap().put_slice(&name, &name, slice);
+    scene.view.write().put_slice(&name, &name, slice);
     scene.simulate_agent_restart();
     for (client, to) in [(&early, node_port), (&udp, VIP)] {
         assert!(ask(client, to).unwrap().starts_with("two"), "{to}");
@@ -362,7 +363,7 @@ fn affinity_survives_a_restart() {
     assert_eq!(affinity_entry_count(), 4);
     assert_eq!(servers_by_client(), chosen);
     // When a Service is removed, its session affinity entries are removed too.
-    scene.view.write().unwrap().remove_service(&ObjectName::new("shop", "web"));
+    scene.view.write().remove_service(&ObjectName::new("shop", "web"));
     scene.simulate_agent_restart();
     assert!(!scene.node.exec("nft list ruleset").contains("clients"));
 }

@@ -27,13 +27,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 use hickory_server::Server;
 use hickory_server::net::runtime::Time;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
+use parking_lot::RwLock;
 use rand::seq::SliceRandom;
 use skiff_network_host::{local, lookups};
 use skiff_util::ip::Family;
@@ -259,7 +260,7 @@ impl QueryHandler {
 
         // The block releases the lock before the next `await`.
         let local_answer = {
-            let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
+            let view = self.view.read();
             answer(&question.name, question.kind, &self.zone, &view)
         };
         let mut response = match local_answer {
