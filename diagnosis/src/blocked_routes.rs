@@ -2,7 +2,7 @@
 //! lacks a rule for the gateway.
 //!
 //! The gateway's controller reports the result as Events, and `skiff check` lists it. The decision
-//! comes from the crate `skiff_policy`, which also enforces the policies on the nodes.
+//! comes from the crate `skiff_network_policy`, which also enforces the policies on the nodes.
 //!
 //! Left out: Services without a selector, and Services that have no pod at the moment, unless
 //! `scaleToZero` has removed their pods.

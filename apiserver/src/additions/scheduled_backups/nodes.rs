@@ -1,5 +1,5 @@
 //! The interface between the schedule and the code that reads volumes and backup files. That code
-//! is in the crate `skiff-backup`, which depends on this crate.
+//! is in the crate `skiff-lifecycle`, which depends on this crate.
 
 use std::collections::BTreeMap;
 use std::io;
