@@ -3,7 +3,24 @@
 //! `value["spec"]["replicas"] = …` panics if `spec` is a string, and clients
 //! send such objects. [`Place`] writes to the same paths and never panics.
 
+use serde::Deserialize;
 use serde_json::{Map, Value};
+
+/// Reads some fields of a JSON object into a struct, which can borrow its strings from `object`.
+/// JSON `null` gives `T::default()`. Returns `None` if the value or a field has the wrong type.
+pub fn view<'a, T: Deserialize<'a> + Default>(object: &'a Value) -> Option<T> {
+    match object {
+        Value::Null => Some(T::default()),
+        Value::Object(_) => T::deserialize(object).ok(),
+        // Without this case, serde would fill the struct's fields with the items of a list.
+        _ => None,
+    }
+}
+
+/// Reads the object's `spec` with [`view`].
+pub fn view_spec<'a, T: Deserialize<'a> + Default>(object: &'a Value) -> Option<T> {
+    view(object.get("spec").unwrap_or(&Value::Null))
+}
 
 /// Returns the content of a JSON string, or `""` if the value is missing or is not a string.
 pub fn text(value: &Value) -> &str {

@@ -9,7 +9,8 @@
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use crate::untyped::text;
+use super::specs::Listener;
+use crate::untyped::view;
 
 /// The name of the Secret in kube-system that contains the ingress CA. The ConfigMap that publishes
 /// the CA's certificate has the same name.
@@ -59,10 +60,12 @@ pub fn host_of(entry: &str) -> String {
 /// A Gateway listener may request certificates from the ingress CA. Returns the hosts of those
 /// certificates, or `None` if the listener does not use the ingress CA.
 pub fn listener_hosts(listener: &Value) -> Option<Vec<&str>> {
-    let options = &listener["tls"]["options"];
-    if options[OPTION] != "true" {
+    let listener: Listener = view(listener)?;
+    let options = listener.tls?.options?;
+    let option = |key: &str| options.get(key).copied().flatten();
+    if option(OPTION) != Some("true") {
         return None;
     }
-    let hosts = text(&options[HOSTS_OPTION]).split(',').chain([text(&listener["hostname"])]);
+    let hosts = option(HOSTS_OPTION).unwrap_or_default().split(',').chain(listener.hostname);
     Some(hosts.map(str::trim).filter(|host| !host.is_empty()).collect())
 }

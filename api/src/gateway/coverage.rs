@@ -4,14 +4,20 @@
 //! The API server uses this decision to refuse a policy that would be ignored, and a controller
 //! uses it to report such a policy if it is already stored.
 //!
-//! A missing target or parent is no bypass, because it serves no requests.
+//! A missing target or parent is no bypass, because it serves no requests. An object that cannot be
+//! decoded is a bypass, because Skiff may not be its controller.
 
 use serde_json::Value;
 
+use super::specs::{
+    GatewayClassSpec, GatewaySpec, IngressClassSpec, IngressSpec, ListenerSetSpec, PolicySpec,
+    Reference, RouteSpec,
+};
 use super::{
     CLASS_ANNOTATION, CONTROLLER, DEFAULT_CLASS_ANNOTATION, GROUP, IngressClass, serves_ingress,
 };
 use crate::meta;
+use crate::untyped::view_spec;
 
 /// The reason of a condition or an Event that reports a [`Bypass`].
 pub const NOT_SERVED: &str = "NotServed";
@@ -109,9 +115,10 @@ impl RoutingKind {
 /// Returns the targets at which the access rules of a TrafficPolicy in `namespace` are ignored.
 pub fn find_bypasses(objects: &dyn RoutingObjects, namespace: &str, policy: &Value) -> Vec<Bypass> {
     let mut bypasses = Vec::new();
-    for target in list_at(policy, "/spec/targetRefs") {
-        let kind = text_at(target, "/kind").unwrap_or_default();
-        let name = text_at(target, "/name").unwrap_or_default();
+    let spec: PolicySpec = view_spec(policy).unwrap_or_default();
+    for target in spec.target_refs.iter().flatten() {
+        let kind = target.kind.unwrap_or_default();
+        let name = target.name.unwrap_or_default();
         let cause = match kind {
             "Ingress" => {
                 is_foreign_ingress(objects, namespace, name).then_some(Cause::OtherController)
@@ -135,18 +142,23 @@ fn bypass_of_route(
     name: &str,
 ) -> Option<Cause> {
     let route = objects.get(kind, namespace, name)?;
-    let parents = list_at(&route, "/spec/parentRefs");
+    let Some(spec) = view_spec::<RouteSpec>(&route) else { return Some(Cause::OtherController) };
+    let parents = spec.parent_refs.unwrap_or_default();
     if parents.iter().any(|parent| is_foreign_parent(objects, namespace, parent)) {
         return Some(Cause::OtherController);
     }
-    let is_service = |parent: &Value| text_at(parent, "/kind") == Some("Service");
+    let is_service = |parent: &Reference| parent.kind == Some("Service");
     (!parents.is_empty() && parents.iter().all(is_service)).then_some(Cause::MeshRoute)
 }
 
-fn is_foreign_parent(objects: &dyn RoutingObjects, route_namespace: &str, parent: &Value) -> bool {
-    let namespace = text_at(parent, "/namespace").unwrap_or(route_namespace);
-    let name = text_at(parent, "/name").unwrap_or_default();
-    match text_at(parent, "/kind").unwrap_or("Gateway") {
+fn is_foreign_parent(
+    objects: &dyn RoutingObjects,
+    route_namespace: &str,
+    parent: &Reference,
+) -> bool {
+    let namespace = parent.namespace.unwrap_or(route_namespace);
+    let name = parent.name.unwrap_or_default();
+    match parent.kind.unwrap_or("Gateway") {
         "Service" => false,
         "Gateway" => is_foreign_gateway(objects, namespace, name),
         "ListenerSet" => is_foreign_listener_set(objects, namespace, name),
@@ -157,37 +169,37 @@ fn is_foreign_parent(objects: &dyn RoutingObjects, route_namespace: &str, parent
 
 fn is_foreign_listener_set(objects: &dyn RoutingObjects, namespace: &str, name: &str) -> bool {
     let Some(set) = objects.get(RoutingKind::ListenerSet, namespace, name) else { return false };
-    let gateway_namespace = text_at(&set, "/spec/parentRef/namespace").unwrap_or(namespace);
-    let gateway_name = text_at(&set, "/spec/parentRef/name").unwrap_or_default();
+    let Some(spec) = view_spec::<ListenerSetSpec>(&set) else { return true };
+    let parent = spec.parent_ref.unwrap_or_default();
+    let gateway_namespace = parent.namespace.unwrap_or(namespace);
+    let gateway_name = parent.name.unwrap_or_default();
     is_foreign_gateway(objects, gateway_namespace, gateway_name)
 }
 
 fn is_foreign_gateway(objects: &dyn RoutingObjects, namespace: &str, name: &str) -> bool {
     let Some(gateway) = objects.get(RoutingKind::Gateway, namespace, name) else { return false };
-    let class_name = text_at(&gateway, "/spec/gatewayClassName").unwrap_or_default();
-    let class = objects.get(RoutingKind::GatewayClass, "", class_name);
-    class.is_some_and(|class| text_at(&class, "/spec/controllerName") != Some(CONTROLLER))
+    let Some(spec) = view_spec::<GatewaySpec>(&gateway) else { return true };
+    let class_name = spec.gateway_class_name.unwrap_or_default();
+    let Some(class) = objects.get(RoutingKind::GatewayClass, "", class_name) else { return false };
+    let class_spec: GatewayClassSpec = view_spec(&class).unwrap_or_default();
+    class_spec.controller_name != Some(CONTROLLER)
 }
 
 fn is_foreign_ingress(objects: &dyn RoutingObjects, namespace: &str, name: &str) -> bool {
     let Some(ingress) = objects.get(RoutingKind::Ingress, namespace, name) else { return false };
-    let in_spec = text_at(&ingress, "/spec/ingressClassName");
-    let class_name = meta::annotation(&ingress, CLASS_ANNOTATION).or(in_spec);
+    let Some(spec) = view_spec::<IngressSpec>(&ingress) else { return true };
+    let class_name = meta::annotation(&ingress, CLASS_ANNOTATION).or(spec.ingress_class_name);
     let class_objects = objects.ingress_classes();
-    let classes = Vec::from_iter(class_objects.iter().map(|class| IngressClass {
-        name: meta::name(class),
-        controller: text_at(class, "/spec/controller").unwrap_or_default(),
-        is_default: meta::annotation(class, DEFAULT_CLASS_ANNOTATION) == Some("true"),
+    let classes = Vec::from_iter(class_objects.iter().map(|class| {
+        IngressClass {
+            name: meta::name(class),
+            controller: view_spec::<IngressClassSpec>(class)
+                .and_then(|spec| spec.controller)
+                .unwrap_or_default(),
+            is_default: meta::annotation(class, DEFAULT_CLASS_ANNOTATION) == Some("true"),
+        }
     }));
     !serves_ingress(class_name, &classes)
-}
-
-fn text_at<'a>(object: &'a Value, pointer: &str) -> Option<&'a str> {
-    object.pointer(pointer)?.as_str()
-}
-
-fn list_at<'a>(object: &'a Value, pointer: &str) -> &'a [Value] {
-    object.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 #[cfg(test)]
@@ -223,6 +235,7 @@ mod tests {
             ("Gateway", "gatewayClassName: later", None),
             ("Gateway", "gatewayClassName: other", OTHER),
             ("HTTPRoute", "", None),
+            ("HTTPRoute", "parentRefs: served", OTHER),
             ("HTTPRoute", "parentRefs: [{name: served}, {name: later}]", None),
             ("HTTPRoute", "parentRefs: [{name: served}, {namespace: b, name: foreign}]", OTHER),
             ("HTTPRoute", "parentRefs: [{kind: ListenerSet, name: served}]", None),

@@ -2,7 +2,9 @@
 
 pub mod authority;
 pub mod coverage;
+pub mod grant;
 pub mod references;
+mod specs;
 
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};

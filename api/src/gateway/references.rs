@@ -4,20 +4,27 @@
 //! The API server lets the gateway read only these objects, so this module must know every
 //! reference that the gateway follows. A reference to another namespace counts only if a
 //! ReferenceGrant allows it, or if it comes from the gateway's settings. The Secret with the
-//! ingress CA's key is never included.
+//! ingress CA's key is never included. An object whose references cannot be decoded refers to
+//! nothing.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use super::grant::{Grant, Object};
+use super::specs::{
+    ConfigMap, GatewayClassSpec, GatewaySpec, IngressClassSpec, IngressSpec, Listener,
+    ListenerSetSpec, PeerVerification, PolicySection, Reference,
+};
 use super::{
     CLASS_ANNOTATION, CONTROLLER, DEFAULT_CLASS_ANNOTATION, GROUP, IngressClass, NAME, NAMESPACE,
     POLICY_GROUP, authority, serves_ingress,
 };
 use crate::meta;
-use crate::untyped::{items, text};
+use crate::untyped::{view, view_spec};
 
-/// A function that extracts the [`Summary`] from an object.
+/// A function that extracts the [`Summary`] from an object. It returns the default value if the
+/// object does not matter, or cannot be decoded.
 pub type Summarize = fn(&Value) -> Summary;
 
 /// The kinds whose objects [`named`] needs. Each item has the API group, the plural name, and the
@@ -35,19 +42,6 @@ pub const SOURCES: [(&str, &str, Summarize); 8] = [
 
 const SECRET: &str = "Secret";
 const CONFIG_MAP: &str = "ConfigMap";
-
-/// Identifies the source object or the target object of a reference.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Object {
-    /// API group; empty for the core group.
-    pub group: &'static str,
-    /// Kind, such as `Secret`.
-    pub kind: &'static str,
-    /// The object's namespace.
-    pub namespace: String,
-    /// The object's name.
-    pub name: String,
-}
 
 /// A summary of one object, such as an Ingress. It is used to decide which Secrets and ConfigMaps
 /// the gateway may read. It contains the object's identity, settings such as its class, and the
@@ -83,7 +77,7 @@ enum GatewayConfigKind {
         parent: Object,
     },
     Grant {
-        spec: Value,
+        spec: Grant,
     },
     Policy,
     Settings,
@@ -124,7 +118,7 @@ pub fn named<'a>(summaries: &[&'a Summary]) -> BTreeSet<&'a Object> {
         from.namespace == to.namespace
             || grants
                 .iter()
-                .any(|(namespace, spec)| **namespace == to.namespace && permits(spec, from, to))
+                .any(|(namespace, spec)| **namespace == to.namespace && spec.permits(from, to))
     };
     let mut named = BTreeSet::new();
     for &summary in served {
@@ -148,43 +142,17 @@ pub fn settings(object: &Value) -> Summary {
     for shard in 0..authority::SHARDS {
         summary.add_referenced_object(SECRET, Some(NAMESPACE), &authority::shard_name(shard));
     }
+    let data = view::<ConfigMap>(object).and_then(|settings| settings.data).unwrap_or_default();
     for (kind, key) in [
         (SECRET, "default-ssl-certificate"),
         (SECRET, "global-auth-ca-secret"),
         (CONFIG_MAP, "add-headers"),
         (CONFIG_MAP, "proxy-set-headers"),
     ] {
-        summary.add_referenced_object_by_path(kind, text(&object["data"][key]));
+        let path = data.get(key).copied().flatten();
+        summary.add_referenced_object_by_path(kind, path.unwrap_or_default());
     }
     summary
-}
-
-/// Whether a ReferenceGrant permits the reference from the object `from` to the object `to`.
-/// `grant` must be the `spec` of a ReferenceGrant in the namespace of `to`.
-pub fn permits(grant: &Value, from: &Object, to: &Object) -> bool {
-    let is_kind = |entry: &Value, object: &Object| {
-        text(&entry["group"]) == object.group && entry["kind"] == object.kind
-    };
-    let matches_source = |entry: &Value| {
-        is_kind(entry, from)
-            && entry["namespace"] == from.namespace
-            && has_only(entry, &["group", "kind", "namespace"])
-    };
-    // An entry without a name permits references to all objects of its kind.
-    let matches_target = |entry: &Value| {
-        is_kind(entry, to)
-            && entry["name"].as_str().is_none_or(|name| name == to.name)
-            && has_only(entry, &["group", "kind", "name"])
-    };
-    has_only(grant, &["from", "to"])
-        && items(&grant["from"]).iter().any(matches_source)
-        && items(&grant["to"]).iter().any(matches_target)
-}
-
-/// Whether a part of a ReferenceGrant has no other fields than `known`. A field from a newer CRD
-/// may narrow the grant, so a part that has such a field permits nothing.
-fn has_only(part: &Value, known: &[&str]) -> bool {
-    part.as_object().is_some_and(|fields| fields.keys().all(|name| known.contains(&&**name)))
 }
 
 impl Summary {
@@ -218,47 +186,52 @@ impl Summary {
     /// Records that the summarized object refers to another object through the Gateway API
     /// reference `to`. The reference is ignored unless its kind is in `kinds`. A reference without
     /// a kind means the first kind in `kinds`.
-    fn add_object_from_gateway_api_ref(&mut self, to: &Value, kinds: &[&'static str]) {
-        let kind = kinds
-            .iter()
-            .find(|kind| to["kind"].as_str().is_none_or(|written_kind| written_kind == **kind));
+    fn add_object_from_gateway_api_ref(&mut self, to: &Reference, kinds: &[&'static str]) {
+        let kind = kinds.iter().find(|kind| to.kind.is_none_or(|written| written == **kind));
         if let Some(kind) = kind
-            && text(&to["group"]).is_empty()
+            && to.group.is_none_or(str::is_empty)
         {
-            self.add_referenced_object(kind, to["namespace"].as_str(), text(&to["name"]));
+            self.add_referenced_object(kind, to.namespace, to.name.unwrap_or_default());
         }
     }
 
-    fn add_listener_certificates(&mut self, listeners: &Value) {
-        for reference in
-            items(listeners).iter().flat_map(|listener| items(&listener["tls"]["certificateRefs"]))
-        {
-            self.add_object_from_gateway_api_ref(reference, &[SECRET]);
+    fn add_listener_certificates(&mut self, listeners: Option<Vec<Listener>>) {
+        for tls in listeners.into_iter().flatten().filter_map(|listener| listener.tls) {
+            for reference in tls.certificate_refs.iter().flatten() {
+                self.add_object_from_gateway_api_ref(reference, &[SECRET]);
+            }
         }
     }
 
-    fn add_ca_certificates(&mut self, validation: &Value) {
-        for reference in items(&validation["caCertificateRefs"]) {
+    fn add_ca_certificates(&mut self, references: Option<Vec<Reference>>) {
+        for reference in references.iter().flatten() {
             self.add_object_from_gateway_api_ref(reference, &[CONFIG_MAP, SECRET]);
         }
+    }
+
+    fn add_peer_verification(&mut self, verification: PeerVerification) {
+        let validation = verification.validation.unwrap_or_default();
+        self.add_ca_certificates(validation.ca_certificate_refs);
     }
 }
 
 fn summarize_ingress_class(object: &Value) -> Summary {
+    // A class that cannot be decoded has no controller, so Skiff does not serve its Ingresses.
+    let spec: IngressClassSpec = view_spec(object).unwrap_or_default();
     let role = GatewayConfigKind::IngressClass {
-        controller: text(&object["spec"]["controller"]).to_owned(),
+        controller: spec.controller.unwrap_or_default().to_owned(),
         is_default: meta::annotation(object, DEFAULT_CLASS_ANNOTATION) == Some("true"),
     };
     Summary::new("networking.k8s.io", "IngressClass", object, role)
 }
 
 fn summarize_ingress(object: &Value) -> Summary {
-    let spec = &object["spec"];
-    let class = meta::annotation(object, CLASS_ANNOTATION).or(spec["ingressClassName"].as_str());
+    let Some(spec) = view_spec::<IngressSpec>(object) else { return Summary::default() };
+    let class = meta::annotation(object, CLASS_ANNOTATION).or(spec.ingress_class_name);
     let role = GatewayConfigKind::Ingress { class: class.map(str::to_owned) };
     let mut summary = Summary::new("networking.k8s.io", "Ingress", object, role);
-    for tls in items(&spec["tls"]) {
-        summary.add_referenced_object(SECRET, None, text(&tls["secretName"]));
+    for tls in spec.tls.iter().flatten() {
+        summary.add_referenced_object(SECRET, None, tls.secret_name.unwrap_or_default());
     }
     for (kind, name) in [
         (SECRET, "auth-secret"),
@@ -277,64 +250,104 @@ fn summarize_ingress(object: &Value) -> Summary {
 }
 
 fn summarize_gateway_class(object: &Value) -> Summary {
-    if object["spec"]["controllerName"] != CONTROLLER {
+    let spec: GatewayClassSpec = view_spec(object).unwrap_or_default();
+    if spec.controller_name != Some(CONTROLLER) {
         return Summary::default();
     }
     Summary::new(GROUP, "GatewayClass", object, GatewayConfigKind::SkiffGatewayClass)
 }
 
 fn summarize_gateway(object: &Value) -> Summary {
-    let spec = &object["spec"];
-    let role = GatewayConfigKind::Gateway { class: text(&spec["gatewayClassName"]).to_owned() };
-    let mut summary = Summary::new(GROUP, "Gateway", object, role);
-    summary.add_listener_certificates(&spec["listeners"]);
-    summary.add_object_from_gateway_api_ref(
-        &spec["tls"]["backend"]["clientCertificateRef"],
-        &[SECRET],
-    );
-    let frontend = &spec["tls"]["frontend"];
-    for tls in
-        items(&frontend["perPort"]).iter().map(|port| &port["tls"]).chain([&frontend["default"]])
-    {
-        summary.add_ca_certificates(&tls["validation"]);
+    let Some(spec) = view_spec::<GatewaySpec>(object) else { return Summary::default() };
+    let class = spec.gateway_class_name.unwrap_or_default().to_owned();
+    let mut summary = Summary::new(GROUP, "Gateway", object, GatewayConfigKind::Gateway { class });
+    summary.add_listener_certificates(spec.listeners);
+
+    let tls = spec.tls.unwrap_or_default();
+    if let Some(reference) = tls.backend.and_then(|backend| backend.client_certificate_ref) {
+        summary.add_object_from_gateway_api_ref(&reference, &[SECRET]);
+    }
+    let frontend = tls.frontend.unwrap_or_default();
+    let per_port = frontend.per_port.into_iter().flatten().filter_map(|port| port.tls);
+    for verification in per_port.chain(frontend.default) {
+        summary.add_peer_verification(verification);
     }
     summary
 }
 
 fn summarize_listener_set(object: &Value) -> Summary {
-    let to = &object["spec"]["parentRef"];
-    let namespace = to["namespace"].as_str().unwrap_or(meta::namespace(object)).to_owned();
-    let parent =
-        Object { group: GROUP, kind: "Gateway", namespace, name: text(&to["name"]).into() };
+    let Some(spec) = view_spec::<ListenerSetSpec>(object) else { return Summary::default() };
+    let to = spec.parent_ref.unwrap_or_default();
+    let namespace = to.namespace.unwrap_or(meta::namespace(object)).to_owned();
+    let name = to.name.unwrap_or_default().to_owned();
+    let parent = Object { group: GROUP, kind: "Gateway", namespace, name };
     let mut summary =
         Summary::new(GROUP, "ListenerSet", object, GatewayConfigKind::ListenerSet { parent });
-    summary.add_listener_certificates(&object["spec"]["listeners"]);
+    summary.add_listener_certificates(spec.listeners);
     summary
 }
 
 fn summarize_reference_grant(object: &Value) -> Summary {
-    Summary::new(
-        GROUP,
-        "ReferenceGrant",
-        object,
-        GatewayConfigKind::Grant { spec: object["spec"].clone() },
-    )
+    let spec = view_spec(object).unwrap_or_default();
+    Summary::new(GROUP, "ReferenceGrant", object, GatewayConfigKind::Grant { spec })
 }
 
 fn summarize_backend_tls_policy(object: &Value) -> Summary {
     let mut summary = Summary::new(GROUP, "BackendTLSPolicy", object, GatewayConfigKind::Policy);
-    summary.add_ca_certificates(&object["spec"]["validation"]);
+    summary.add_peer_verification(view_spec(object).unwrap_or_default());
     summary
 }
 
 fn summarize_traffic_policy(object: &Value) -> Summary {
-    let spec = &object["spec"];
     let mut summary =
         Summary::new(POLICY_GROUP, "TrafficPolicy", object, GatewayConfigKind::Policy);
-    for (_, part) in spec.as_object().into_iter().flatten() {
-        summary.add_referenced_object(SECRET, None, text(&part["secretRef"]["name"]));
-        summary.add_referenced_object(CONFIG_MAP, None, text(&part["configMapRef"]["name"]));
-        summary.add_ca_certificates(part);
+    let fields = object.get("spec").and_then(Value::as_object).into_iter().flatten();
+    for section in fields.filter_map(|(_, field)| view::<PolicySection>(field)) {
+        for (kind, reference) in
+            [(SECRET, section.secret_ref), (CONFIG_MAP, section.config_map_ref)]
+        {
+            let name = reference.and_then(|reference| reference.name);
+            summary.add_referenced_object(kind, None, name.unwrap_or_default());
+        }
+        summary.add_ca_certificates(section.ca_certificate_refs);
     }
     summary
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_field_with_a_reference_is_read() {
+        let listeners = json!([{"tls": {"certificateRefs": [{"name": "a"}], "options": null}}]);
+        let verify = |name: &str| json!({"validation": {"caCertificateRefs": [{"name": name}]}});
+        let tls = json!({
+            "backend": {"clientCertificateRef": {"name": "b"}},
+            "frontend": {"perPort": [{"tls": verify("c")}], "default": verify("d")},
+        });
+        let policy = json!({
+            "targetRefs": [{"name": "x"}, {"name": "y"}, []],
+            "jwt": {
+                "secretRef": {"name": "a"},
+                "configMapRef": {"name": "b"},
+                "caCertificateRefs": [{"name": "c"}],
+            },
+        });
+        let cases: [(Summarize, Value, &str); 6] = [
+            (summarize_ingress, json!({"tls": [{"secretName": "a"}]}), "a"),
+            (summarize_gateway, json!({"listeners": listeners, "tls": tls}), "abcd"),
+            (summarize_gateway, json!({"listeners": listeners, "tls": "wrong"}), ""),
+            (summarize_listener_set, json!({"listeners": listeners}), "a"),
+            (summarize_backend_tls_policy, verify("a"), "a"),
+            (summarize_traffic_policy, policy, "abc"),
+        ];
+        for (summarize, spec, expected) in cases {
+            let summary = summarize(&json!({"spec": spec}));
+            let names = String::from_iter(summary.targets.into_iter().map(|target| target.name));
+            assert_eq!(names, expected, "{spec}");
+        }
+    }
 }

@@ -1,6 +1,8 @@
 //! Reads which pods an access policy is meant to protect. The policy is a TrafficPolicy for a
 //! Service or namespace, or one of Istio's three security kinds.
 //!
+//! A policy whose rules cannot be decoded counts as a restriction.
+//!
 //! Left out: the rules themselves, which only the mesh proxy evaluates.
 
 use std::collections::BTreeMap;
@@ -8,10 +10,12 @@ use std::fmt;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::{ENFORCED, ISTIO_ROOT_NAMESPACE, LAST_SELECTORS};
 use crate::gateway::POLICY_GROUP;
+use crate::untyped::view;
 use crate::{conditions, messages, meta};
 
 /// The labels of a pod, or the labels that a selector requires.
@@ -157,15 +161,16 @@ pub fn has_access_rule(spec: &Value) -> bool {
 
 /// Whether the spec of a TrafficPolicy admits only clients with certain addresses.
 pub fn lists_addresses(spec: &Value) -> bool {
-    ["allow", "deny"].into_iter().any(|field| has_field(spec, field))
+    view::<AddressRules>(spec).is_none_or(|rules| rules.allow.is_some() || rules.deny.is_some())
 }
 
 /// Whether the spec of a TrafficPolicy has an access rule that works only for HTTP, such as a
 /// password check.
 pub fn has_http_access_rule(spec: &Value) -> bool {
-    let fixed_status = spec.pointer("/fixedResponse/status").and_then(Value::as_u64);
-    ["basicAuth", "apiKey", "jwt", "externalAuth"].into_iter().any(|field| has_field(spec, field))
-        || matches!(fixed_status, Some(401 | 403))
+    let Some(rules) = view::<HttpRules>(spec) else { return true };
+    let logins = [rules.basic_auth, rules.api_key, rules.jwt, rules.external_auth];
+    let fixed_status = rules.fixed_response.and_then(|response| response.status);
+    logins.iter().any(Option::is_some) || matches!(fixed_status, Some(401 | 403))
 }
 
 /// Whether a policy's `selector` asks for a label that Istio gives to the pods of its gateways.
@@ -184,41 +189,101 @@ pub(super) fn selects(selector: &Labels, object: &ObjectMeta) -> bool {
 }
 
 fn restricts_access(kind: PolicyKind, object: &Value, spec: &Value) -> bool {
-    let is = |value: &Value, field: &str, text: &str| value.get(field).is_some_and(|is| is == text);
     match kind {
         PolicyKind::TrafficPolicy => {
-            let others = ["authorization", "rateLimits", "maxConcurrentPerClient", "maxBodyBytes"];
-            is(spec, "mutualTLS", "Strict")
+            let Some(rules) = view::<MeshRules>(spec) else { return true };
+            let limits = [rules.rate_limits, rules.max_concurrent_per_client, rules.max_body_bytes];
+            rules.mutual_tls == Some("Strict")
+                || rules.authorization.is_some()
+                || limits.iter().any(Option::is_some)
                 || has_access_rule(spec)
-                || others.into_iter().any(|field| has_field(spec, field))
         }
         PolicyKind::PeerAuthentication => {
-            let ports = spec.get("portLevelMtls").and_then(Value::as_object);
-            let port_modes = ports.into_iter().flat_map(|ports| ports.values());
-            let is_strict =
-                |mtls: &Value| is(mtls, "mode", "STRICT") || has_unknown_field(mtls, &["mode"]);
-            port_modes.chain(spec.get("mtls")).any(is_strict)
-                || has_unknown_field(spec, &["selector", "mtls", "portLevelMtls"])
+            let Some(rules) = view::<PeerRules>(spec) else { return true };
+            let of_ports = rules.port_level_mtls.unwrap_or_default().into_values().flatten();
+            of_ports.chain(rules.mtls).any(|mtls| mtls.mode == Some("STRICT"))
         }
         PolicyKind::AuthorizationPolicy => {
             let dry_run = meta::annotation(object, "istio.io/dry-run").unwrap_or_default();
-            !dry_run.eq_ignore_ascii_case("true") && !is(spec, "action", "AUDIT")
+            let action = view::<AuthorizationRules>(spec).and_then(|rules| rules.action);
+            !dry_run.eq_ignore_ascii_case("true") && action != Some("AUDIT")
         }
         PolicyKind::RequestAuthentication => {
-            has_field(spec, "jwtRules")
-                || has_unknown_field(spec, &["selector", "targetRef", "targetRefs", "jwtRules"])
+            view::<TokenRules>(spec).is_none_or(|rules| rules.jwt_rules.is_some())
         }
     }
 }
 
-/// Whether a part of an Istio policy has a misspelt or newer field. The mesh proxy treats such a
-/// field as a restriction, so the policy needs members.
-fn has_unknown_field(part: &Value, known: &[&str]) -> bool {
-    part.as_object().is_some_and(|fields| fields.keys().any(|name| !known.contains(&name.as_str())))
+/// The rules of a TrafficPolicy about the client's address.
+#[derive(Default, Deserialize)]
+struct AddressRules {
+    allow: Option<IgnoredAny>,
+    deny: Option<IgnoredAny>,
 }
 
-fn has_field(spec: &Value, field: &str) -> bool {
-    spec.get(field).is_some_and(|value| !value.is_null())
+/// The access rules of a TrafficPolicy that work only for HTTP.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct HttpRules {
+    basic_auth: Option<IgnoredAny>,
+    api_key: Option<IgnoredAny>,
+    jwt: Option<IgnoredAny>,
+    external_auth: Option<IgnoredAny>,
+    fixed_response: Option<FixedResponse>,
+}
+
+#[derive(Default, Deserialize)]
+struct FixedResponse {
+    status: Option<u64>,
+}
+
+/// The other fields of a TrafficPolicy that restrict the clients of mesh members.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct MeshRules<'a> {
+    #[serde(rename = "mutualTLS")]
+    mutual_tls: Option<&'a str>,
+    authorization: Option<IgnoredAny>,
+    rate_limits: Option<IgnoredAny>,
+    max_concurrent_per_client: Option<IgnoredAny>,
+    max_body_bytes: Option<IgnoredAny>,
+}
+
+/// The spec of a PeerAuthentication. The mesh proxy treats a misspelt or newer field as a
+/// restriction, so such a field must not decode.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct PeerRules<'a> {
+    #[serde(rename = "selector")]
+    _selector: Option<IgnoredAny>,
+    #[serde(borrow)]
+    mtls: Option<MutualTls<'a>>,
+    #[serde(borrow)]
+    port_level_mtls: Option<BTreeMap<&'a str, Option<MutualTls<'a>>>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MutualTls<'a> {
+    mode: Option<&'a str>,
+}
+
+#[derive(Default, Deserialize)]
+struct AuthorizationRules<'a> {
+    action: Option<&'a str>,
+}
+
+/// The spec of a RequestAuthentication. An unknown field is a restriction, as in [`PeerRules`].
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct TokenRules {
+    #[serde(rename = "selector")]
+    _selector: Option<IgnoredAny>,
+    #[serde(rename = "targetRef")]
+    _target_ref: Option<IgnoredAny>,
+    #[serde(rename = "targetRefs")]
+    _target_refs: Option<IgnoredAny>,
+    jwt_rules: Option<IgnoredAny>,
 }
 
 /// The fields of a policy's spec that choose its targets.

@@ -7,7 +7,7 @@ use kube::Client;
 use kube::runtime::watcher::Config;
 use serde_json::Value;
 use skiff_api::gateway::{
-    GROUP, NAME, NAMESPACE, POD_LABEL, POLICY_GROUP, SECRET_SELECTOR, references, versions,
+    GROUP, NAME, NAMESPACE, POD_LABEL, POLICY_GROUP, SECRET_SELECTOR, grant, versions,
 };
 use skiff_api::{messages, meta};
 use skiff_client::Api;
@@ -173,10 +173,10 @@ impl ObjectKey {
 
     /// Returns this object's API group, kind, namespace and name, as the type that the check of
     /// ReferenceGrants expects.
-    pub(crate) fn to_reference_object(&self) -> references::Object {
+    pub(crate) fn to_reference_object(&self) -> grant::Object {
         let namespace = self.namespace.to_string();
         let name = self.name.to_string();
-        references::Object { group: self.kind.group(), kind: self.kind.name(), namespace, name }
+        grant::Object { group: self.kind.group(), kind: self.kind.name(), namespace, name }
     }
 
     /// Returns this object's kind, namespace and name as a `Source`. The routing table uses a

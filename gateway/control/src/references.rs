@@ -2,7 +2,7 @@
 //! and CA bundles.
 
 use serde_json::json;
-use skiff_api::gateway::references::permits;
+use skiff_api::gateway::grant::Grant;
 use skiff_api::reasons;
 use skiff_gateway_dataplane::table::{Certificate, ConfigResult, Within as _, invalid};
 
@@ -45,7 +45,8 @@ pub(crate) fn resolve_permitted_reference(
 ) -> Result<ObjectKey, Problem> {
     let to = resolve_supported_reference(from, reference, kinds, wrong_kind)?;
     let allows_reference = |grant: &ReferenceGrant| {
-        permits(&grant.raw_spec, &from.to_reference_object(), &to.to_reference_object())
+        Grant::from_spec(&grant.raw_spec)
+            .permits(&from.to_reference_object(), &to.to_reference_object())
     };
     if to.namespace == from.namespace
         || reader.list(Kind::ReferenceGrant, &to.namespace).iter().any(allows_reference)

@@ -139,7 +139,7 @@ mod tests {
             // The shape of a schema is also a spec that has every field of this schema.
             let mut unknown = UnknownFields::of(kind, &shape_of_schema(spec_schema(&definition))).0;
             unknown.retain(|field| !field.ends_with(" any"));
-            // `skiff_api::gateway::references::permits` knows the fields of a ReferenceGrant.
+            // `skiff_api::gateway::grant::Grant` knows the fields of a ReferenceGrant.
             assert!(unknown.is_empty() || kind == Kind::ReferenceGrant, "{name}: {unknown:?}");
         }
     }

@@ -21,8 +21,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use serde_json::{Value, json};
-use skiff_api::gateway::references::permits;
+use skiff_api::gateway::grant::Grant;
 use skiff_gateway_dataplane::table::{
     Address, AllowedClients, ConfigResult, Fence, Upstream, invalid,
 };
@@ -61,7 +60,7 @@ struct BackendPermissions {
     from: Vec<ObjectKey>,
     /// The ReferenceGrants whose `spec.from` mentions the namespace of one of the objects in
     /// `self.from`. Each pair contains the ReferenceGrant's own namespace and its spec.
-    grants: Vec<(String, Value)>,
+    grants: Vec<(String, Grant)>,
     purpose: Purpose,
     /// Whether the route, Ingress or policy belongs to an account.
     is_account: bool,
@@ -151,7 +150,7 @@ impl NamespaceIsolation {
     fn build_cross_namespace_check(&self, permissions: BackendPermissions) -> Fence {
         let directory = self.0.clone();
         let BackendPermissions { from, grants, purpose, is_account } = &permissions;
-        let id = format!("{from:?}{}{purpose:?}{is_account}", json!(grants));
+        let id = format!("{from:?}{grants:?}{purpose:?}{is_account}");
         Fence::new(&id, move |address| {
             // Node ports are also reachable at local addresses that the Node object does not list.
             let is_local = is_local_address(address.ip());
@@ -171,7 +170,7 @@ impl BackendPermissions {
         let grants = all_grants
             .into_iter()
             .filter(|grant| grant.spec.from.iter().any(applies))
-            .map(|grant| (grant.metadata.namespace, grant.raw_spec))
+            .map(|grant| (grant.metadata.namespace, Grant::from_spec(&grant.raw_spec)))
             .collect();
         let namespace =
             reader.metadata(&ObjectKey::new(Kind::Namespace, "", &reader.subject.namespace));
@@ -203,7 +202,7 @@ impl BackendPermissions {
                 self.grants.iter().filter(|(namespace, _)| **namespace == *to.namespace);
             from.namespace == to.namespace
                 || grants.any(|(_, spec)| {
-                    permits(spec, &from.to_reference_object(), &to.to_reference_object())
+                    spec.permits(&from.to_reference_object(), &to.to_reference_object())
                 })
         })
     }

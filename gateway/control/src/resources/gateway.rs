@@ -152,8 +152,8 @@ pub(crate) struct FrontendSpec {
     pub(crate) infrastructure: Infrastructure,
 }
 
-/// The gateway and the API server must agree on what a grant permits. So both pass the grant's
-/// JSON to [`skiff_api::gateway::references::permits`].
+/// The gateway and the API server must agree on what a grant permits. So both decode the grant's
+/// spec as a [`skiff_api::gateway::grant::Grant`].
 pub(crate) type ReferenceGrant = Object<ReferenceGrantSpec>;
 
 #[derive(Default, Deserialize)]
