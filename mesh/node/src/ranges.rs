@@ -8,7 +8,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use kube::runtime::watcher::Config;
+use serde::Deserialize;
 use serde_json::Value;
+use skiff_api::{meta, untyped};
 use skiff_client::{Api, Change, Delays, Reflector};
 use skiff_mesh_identity::warn_seldom;
 use tokio::sync::watch;
@@ -18,6 +20,12 @@ use tokio::sync::watch;
 pub(crate) struct ServiceRanges {
     /// Each address range, together with the name of its ServiceCIDR.
     ranges: Vec<(String, IpNet)>,
+}
+
+#[derive(Default, Deserialize)]
+struct ServiceCidrSpec<'a> {
+    #[serde(borrow)]
+    cidrs: Vec<&'a str>,
 }
 
 impl ServiceRanges {
@@ -37,13 +45,13 @@ impl ServiceRanges {
             Change::Listing => self.ranges.clear(),
             Change::Listed(_) => {}
             Change::Delete(object) => {
-                self.ranges.retain(|(cidr_name, _)| object["metadata"]["name"] != *cidr_name);
+                self.ranges.retain(|(cidr_name, _)| cidr_name != meta::name(&object));
             }
             Change::Put(object) => {
-                let name = object["metadata"]["name"].as_str().unwrap_or_default();
+                let name = meta::name(&object);
                 self.ranges.retain(|(cidr_name, _)| cidr_name != name);
-                let ranges = object["spec"]["cidrs"].as_array().into_iter().flatten();
-                let ranges = ranges.filter_map(|range| range.as_str()?.parse().ok());
+                let spec: ServiceCidrSpec = untyped::view_spec(&object).unwrap_or_default();
+                let ranges = spec.cidrs.into_iter().filter_map(|range| range.parse().ok());
                 self.ranges.extend(ranges.map(|range| (name.to_owned(), range)));
             }
         }

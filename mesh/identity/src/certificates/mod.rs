@@ -20,8 +20,9 @@ use kube::Client;
 use kube::api::PostParams;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, KeyPair};
+use serde::Deserialize;
 use serde_json::{Value, json};
-use skiff_api::untyped::text;
+use skiff_api::untyped::view;
 use skiff_client::{Api, chain};
 use skiff_gateway_dataplane::table::{Certificate, MeshIdentity};
 use skiff_util::clock::WallTimer;
@@ -218,11 +219,13 @@ impl RenewalTask {
                     &signing_request,
                 )
                 .await?;
-        let [leaf, roots] = ["certificate", "roots"].map(|field| text(&response[field]).as_bytes());
+        let signed: SignedCertificate = view(&response).unwrap_or_default();
+        let leaf = signed.certificate.as_bytes();
+        let roots = signed.roots.as_bytes();
         let certificate = Certificate::from_pem(leaf, key.serialize_pem().as_bytes())?;
         let not_after = Timestamp::from_second(certificate.not_after)?;
-        let lifetime = response["lifetimeSeconds"]
-            .as_u64()
+        let lifetime = signed
+            .lifetime_seconds
             .ok_or("the API server's response does not contain the certificate's lifetime")?;
         let next_renewal =
             plan_renewal(not_after, Duration::from_secs(lifetime), skiff_util::clock::now())
@@ -235,6 +238,15 @@ impl RenewalTask {
         debug!(identity = %self.identity.id(), %not_after, "installed a new certificate");
         Ok(next_renewal)
     }
+}
+
+/// The API server's response to a signing request. The certificates are in PEM format.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct SignedCertificate<'a> {
+    certificate: &'a str,
+    roots: &'a str,
+    lifetime_seconds: Option<u64>,
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use jiff::SignedDuration;
 use rcgen::{CertificateSigningRequestParams, CertifiedIssuer, PublicKeyData as _, SanType};
+use skiff_api::untyped::text;
 
 use super::*;
 

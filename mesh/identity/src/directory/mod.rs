@@ -8,6 +8,7 @@
 //! The directory keeps its old content while the masters are unreachable, and until a new list of
 //! all pods is complete.
 
+mod pod;
 mod workload;
 
 use std::collections::{BTreeMap, HashMap};
@@ -18,10 +19,11 @@ use std::time::Duration;
 
 use kube::runtime::watcher::Config;
 use serde_json::Value;
+use skiff_api::{meta, untyped};
 use skiff_client::{Api, Change, Delays, Key, Reflector};
 use tokio::sync::watch;
 
-use workload::string_or_empty;
+use pod::Pod;
 pub use workload::{Labels, Process, Workload};
 
 /// A client may connect to a new pod or Service before the mesh proxy has learned about it from the
@@ -149,8 +151,14 @@ impl Directory {
 impl DirectoryState {
     /// Applies a change from the watch. Returns whether the content that readers see has changed.
     fn apply(&mut self, change: Change<Value>) -> bool {
-        let (workload, process, pod) = match change {
-            Change::Put(pod) => (Workload::of(&pod), Process::from_ready_proxy_pod(&pod), pod),
+        let (workload, process, pod) = match &change {
+            Change::Put(pod) => {
+                // A pod that cannot be decoded has no identity.
+                let decoded = untyped::view::<Pod>(pod);
+                let workload = decoded.as_ref().and_then(Workload::from_pod);
+                let process = decoded.as_ref().and_then(Process::from_ready_proxy_pod);
+                (workload, process, pod)
+            }
             Change::Delete(pod) => (None, None, pod),
             Change::Listing => {
                 self.listing = Some(PodIndex::default());
@@ -161,11 +169,7 @@ impl DirectoryState {
                 return true;
             }
         };
-        let metadata = &pod["metadata"];
-        let key = Key {
-            namespace: string_or_empty(&metadata["namespace"]),
-            name: string_or_empty(&metadata["name"]),
-        };
+        let key = Key::new(meta::namespace(pod), meta::name(pod));
         let Some(pods) = self.listing.as_mut().or(self.pods.as_mut()) else { return false };
         let proxy_changed = pods.update_proxy(&key, process);
         let workload_changed = pods.update_pod(key, workload);

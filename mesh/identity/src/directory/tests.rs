@@ -111,3 +111,21 @@ fn processes_are_the_ready_pods_of_the_meshs_account() {
         ["b", "a"]
     );
 }
+
+#[test]
+fn the_fields_of_a_pod_are_read_and_a_wrong_type_gives_no_identity() {
+    let mut web = pod("web", "True");
+    web["metadata"]["uid"] = "1".into();
+    web["spec"]["nodeName"] = "node".into();
+    web["spec"]["initContainers"] = json!([{"ports": [{"name": "http", "containerPort": 80}]}]);
+    let workload = Workload::of(&web).unwrap();
+    assert_eq!((&*workload.uid, &*workload.node), ("1", "node"));
+    assert_eq!(workload.ports, [("http".to_owned(), 80)]);
+
+    for host_network in [json!(true), json!("true")] {
+        let directory = synced_directory(&[pod("web", "True")]);
+        web["spec"]["hostNetwork"] = host_network;
+        directory.apply(Change::Put(web.clone()));
+        assert_eq!(directory.get(IP), None);
+    }
+}

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use serde_json::Value;
 use skiff_api::{mesh, untyped};
 
+use super::pod::{Address, Metadata, Pod, Port, Spec, Status};
+
 /// The labels of a pod.
 pub type Labels = Arc<BTreeMap<String, String>>;
 
@@ -61,32 +63,36 @@ pub struct Process {
 
 impl Workload {
     /// Builds a `Workload` from the JSON of a Pod or a PodIdentity. Returns `None` if the pod has
-    /// finished or uses the host's network.
+    /// finished, uses the host's network, or cannot be decoded.
     pub fn of(pod: &Value) -> Option<Self> {
-        let metadata = &pod["metadata"];
-        let spec = &pod["spec"];
-        let status = &pod["status"];
-        let has_finished = matches!(status["phase"].as_str(), Some("Succeeded" | "Failed"));
-        if has_finished || spec["hostNetwork"] == true {
+        Self::from_pod(&untyped::view(pod)?)
+    }
+
+    pub(super) fn from_pod(pod: &Pod) -> Option<Self> {
+        let no_spec = Spec::default();
+        let no_status = Status::default();
+        let metadata = &pod.metadata;
+        let spec = pod.spec.as_ref().unwrap_or(&no_spec);
+        let status = pod.status.as_ref().unwrap_or(&no_status);
+        let has_finished = matches!(status.phase, Some("Succeeded" | "Failed"));
+        if has_finished || spec.host_network == Some(true) {
             return None;
         }
-        let labels = metadata["labels"].as_object().into_iter().flatten();
-        let name_and_number = |port: &Value| {
-            Some((port["name"].as_str()?.to_owned(), parse_port_number(&port["containerPort"])?))
-        };
+        let labels = metadata.labels.iter().flatten();
+        let labels = labels.map(|(key, value)| ((*key).to_owned(), string_or_empty(*value)));
+        let name_and_number =
+            |port: &Port| Some((port.name?.to_owned(), port_number(port.container_port?)?));
         let (owner_kind, owner) = owner_kind_and_name(metadata);
         Some(Self {
-            uid: string_or_empty(&metadata["uid"]),
-            namespace: string_or_empty(&metadata["namespace"]),
-            name: string_or_empty(&metadata["name"]),
-            account: string_or_empty(&spec["serviceAccountName"]),
-            node: string_or_empty(&spec["nodeName"]),
+            uid: string_or_empty(metadata.uid),
+            namespace: string_or_empty(metadata.namespace),
+            name: string_or_empty(metadata.name),
+            account: string_or_empty(spec.service_account_name),
+            node: string_or_empty(spec.node_name),
             owner_kind,
             owner,
-            labels: Arc::new(
-                labels.map(|(key, value)| (key.clone(), string_or_empty(value))).collect(),
-            ),
-            addresses: parse_ip_list(&status["podIPs"]),
+            labels: Arc::new(labels.collect()),
+            addresses: parse_ip_list(status.pod_ips.as_deref()),
             ports: tcp_ports(spec).filter_map(name_and_number).collect(),
             host_ports: tcp_ports(spec)
                 .filter_map(|port| host_port_mappings(port, status))
@@ -104,44 +110,44 @@ impl Workload {
 
 impl Process {
     /// Returns `None` unless the pod belongs to the mesh's DaemonSet, is ready, and has an address.
-    pub(super) fn from_ready_proxy_pod(pod: &Value) -> Option<Self> {
-        let metadata = &pod["metadata"];
-        let spec = &pod["spec"];
-        let status = &pod["status"];
-        let is_ready = metadata["namespace"] == mesh::NAMESPACE
-            && spec["serviceAccountName"] == mesh::NAME
-            && metadata["deletionTimestamp"].is_null()
-            && status["phase"] == "Running"
+    pub(super) fn from_ready_proxy_pod(pod: &Pod) -> Option<Self> {
+        let metadata = &pod.metadata;
+        let spec = pod.spec.as_ref()?;
+        let status = pod.status.as_ref()?;
+        let is_ready = metadata.namespace == Some(mesh::NAMESPACE)
+            && spec.service_account_name == Some(mesh::NAME)
+            && metadata.deletion_timestamp.is_none()
+            && status.phase == Some("Running")
             && condition_status(status, "Ready").is_none_or(|status| status == "True");
-        let addresses = parse_ip_list(&status["podIPs"]);
+        let addresses = parse_ip_list(status.pod_ips.as_deref());
         (is_ready && !addresses.is_empty()).then(|| Self {
-            created: string_or_empty(&metadata["creationTimestamp"]),
-            name: string_or_empty(&metadata["name"]),
-            node: string_or_empty(&spec["nodeName"]),
+            created: string_or_empty(metadata.creation_timestamp),
+            name: string_or_empty(metadata.name),
+            node: string_or_empty(spec.node_name),
             addresses,
         })
     }
 }
 
-fn owner_kind_and_name(metadata: &Value) -> (String, String) {
-    let Some(owner) =
-        array_items(&metadata["ownerReferences"]).find(|reference| reference["controller"] == true)
-    else {
-        return ("Pod".to_owned(), string_or_empty(&metadata["name"]));
+fn owner_kind_and_name(metadata: &Metadata) -> (String, String) {
+    let mut owners = metadata.owner_references.iter().flatten();
+    let Some(owner) = owners.find(|owner| owner.controller == Some(true)) else {
+        return ("Pod".to_owned(), string_or_empty(metadata.name));
     };
-    let kind = string_or_empty(&owner["kind"]);
-    let name = string_or_empty(&owner["name"]);
-    let hash = metadata["labels"]["pod-template-hash"].as_str().filter(|_| kind == "ReplicaSet");
+    let kind = string_or_empty(owner.kind);
+    let name = string_or_empty(owner.name);
+    let hash = metadata.labels.as_ref().and_then(|labels| *labels.get("pod-template-hash")?);
+    let hash = hash.filter(|_| kind == "ReplicaSet");
     match hash.and_then(|hash| name.strip_suffix(hash)?.strip_suffix('-')) {
         Some(deployment) => ("Deployment".to_owned(), deployment.to_owned()),
         None => (kind, name),
     }
 }
 
-fn tcp_ports(spec: &Value) -> impl Iterator<Item = &Value> {
-    let containers = array_items(&spec["containers"]).chain(array_items(&spec["initContainers"]));
-    let ports = containers.flat_map(|container| array_items(&container["ports"]));
-    ports.filter(|port| matches!(port["protocol"].as_str(), None | Some("TCP")))
+fn tcp_ports<'a>(spec: &'a Spec<'a>) -> impl Iterator<Item = &'a Port<'a>> {
+    let containers = spec.containers.iter().chain(&spec.init_containers).flatten();
+    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+    ports.filter(|port| matches!(port.protocol, None | Some("TCP")))
 }
 
 /// Returns the pairs of node address and pod address for a container port, or `None` if the port
@@ -149,43 +155,40 @@ fn tcp_ports(spec: &Value) -> impl Iterator<Item = &Value> {
 ///
 /// Only the node's own addresses are used, because the user sets `hostIP` and could enter any
 /// address.
-fn host_port_mappings(port: &Value, status: &Value) -> Option<Vec<(SocketAddr, SocketAddr)>> {
-    let host_port = parse_port_number(&port["hostPort"])?;
-    let container_port = parse_port_number(&port["containerPort"])?;
-    let host_ip = parse_ip(&port["hostIP"]);
+fn host_port_mappings(port: &Port, status: &Status) -> Option<Vec<(SocketAddr, SocketAddr)>> {
+    let host_port = port_number(port.host_port?)?;
+    let container_port = port_number(port.container_port?)?;
+    let host_ip = port.host_ip.and_then(parse_ip);
     let is_bound = |node: &IpAddr| {
         host_ip
             .is_none_or(|ip| ip == *node || (ip.is_unspecified() && ip.is_ipv4() == node.is_ipv4()))
     };
-    let pod_ips = parse_ip_list(&status["podIPs"]);
-    let pairs = parse_ip_list(&status["hostIPs"]).into_iter().filter(is_bound).filter_map(|node| {
+    let pod_ips = parse_ip_list(status.pod_ips.as_deref());
+    let node_ips = parse_ip_list(status.host_ips.as_deref());
+    let pairs = node_ips.into_iter().filter(is_bound).filter_map(|node| {
         let pod = pod_ips.iter().find(|pod| pod.is_ipv4() == node.is_ipv4())?;
         Some((SocketAddr::new(node, host_port), SocketAddr::new(*pod, container_port)))
     });
     Some(pairs.collect())
 }
 
-fn condition_status<'a>(status: &'a Value, type_: &str) -> Option<&'a str> {
-    array_items(&status["conditions"]).find(|condition| condition["type"] == type_)?["status"]
-        .as_str()
+fn condition_status<'a>(status: &Status<'a>, type_: &str) -> Option<&'a str> {
+    let mut conditions = status.conditions.iter().flatten();
+    conditions.find(|condition| condition.type_ == Some(type_))?.status
 }
 
-fn parse_ip_list(entries: &Value) -> Vec<IpAddr> {
-    array_items(entries).filter_map(|entry| parse_ip(&entry["ip"])).collect()
+fn parse_ip_list(entries: Option<&[Address]>) -> Vec<IpAddr> {
+    entries.into_iter().flatten().filter_map(|entry| parse_ip(entry.ip?)).collect()
 }
 
-fn parse_ip(value: &Value) -> Option<IpAddr> {
-    Some(value.as_str()?.parse::<IpAddr>().ok()?.to_canonical())
+fn parse_ip(text: &str) -> Option<IpAddr> {
+    Some(text.parse::<IpAddr>().ok()?.to_canonical())
 }
 
-fn parse_port_number(value: &Value) -> Option<u16> {
-    u16::try_from(value.as_u64()?).ok().filter(|port| *port != 0)
+fn port_number(number: i64) -> Option<u16> {
+    u16::try_from(number).ok().filter(|port| *port != 0)
 }
 
-fn array_items(value: &Value) -> std::slice::Iter<'_, Value> {
-    untyped::items(value).iter()
-}
-
-pub(super) fn string_or_empty(value: &Value) -> String {
-    untyped::text(value).to_owned()
+fn string_or_empty(text: Option<&str>) -> String {
+    text.unwrap_or_default().to_owned()
 }
