@@ -113,8 +113,8 @@ impl Kind {
     /// Returns the namespace and the selectors for watching this kind.
     ///
     /// The API server lets the gateway watch pods, Secrets and ConfigMaps only with exactly this
-    /// namespace and these selectors. It sends only the Secrets and ConfigMaps that [`references`]
-    /// finds.
+    /// namespace and these selectors. It sends only the Secrets and ConfigMaps that
+    /// [`skiff_api::gateway::references`] finds.
     pub(crate) fn watch_namespace_and_selectors(self) -> (&'static str, Config) {
         // List in small pages, because a parsed page needs twenty times as much memory as its text.
         let config = Config::default().page_size(100);
