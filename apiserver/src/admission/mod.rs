@@ -440,7 +440,7 @@ impl Chain {
     /// ServiceAccount plug-in rejects the pod.
     async fn await_service_account(&self, namespace: &str, pod: &Value) {
         // The plug-ins reject a pod that cannot be decoded.
-        let Ok(settings) = PodSettings::of(pod) else { return };
+        let Some(settings) = PodSettings::of(pod) else { return };
         let name = plugins::service_account::service_account_name(&settings);
         let exists = || self.objects.entry("", "serviceaccounts", namespace, name).is_some();
         if exists() || self.objects.entry("", "namespaces", "", namespace).is_none() {

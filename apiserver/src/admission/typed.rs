@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use skiff_api::quota::Usage;
-use skiff_api::{account, meta};
+use skiff_api::{account, meta, untyped};
 
 use super::Attributes;
 use crate::authz::typed::{self, PodSettings, ResourceList, spec_of};
@@ -48,12 +48,12 @@ impl<'a> Attributes<'a> {
         &self,
         object: &'v Value,
     ) -> Result<T, ApiError> {
-        typed::view(object).map_err(|_| self.undecodable_error())
+        untyped::view(object).ok_or_else(|| self.undecodable_error())
     }
 
     /// Reads the fields of a pod's spec that several plug-ins need.
     pub(super) fn pod_settings<'v>(&self, pod: &'v Value) -> Result<PodSettings<'v>, ApiError> {
-        PodSettings::of(pod).map_err(|_| self.undecodable_error())
+        PodSettings::of(pod).ok_or_else(|| self.undecodable_error())
     }
 
     /// Reads another object from the store and decodes it. Returns `None` if the object does not

@@ -40,7 +40,7 @@ pub fn user_name(node: &str) -> String {
 /// Returns the name of the node that a pod is bound to. Returns `None` if the pod is not bound, or
 /// if the pod cannot be decoded.
 pub(crate) fn node_of(pod: &Value) -> Option<&str> {
-    PodSettings::of(pod).ok()?.node_name.filter(|node| !node.is_empty())
+    PodSettings::of(pod)?.node_name.filter(|node| !node.is_empty())
 }
 
 /// Identifies an object by its resource, namespace and name.

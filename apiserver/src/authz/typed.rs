@@ -17,6 +17,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde::de::value::MapDeserializer;
 use serde_json::Value;
+use skiff_api::untyped::view;
 
 /// Decodes an object, or a part of an object. JSON `null` gives `T::default()`.
 pub(crate) fn decode<T: DeserializeOwned + Default>(object: &Value) -> serde_json::Result<T> {
@@ -41,12 +42,6 @@ pub(crate) fn decode_metadata(object: &Value) -> serde_json::Result<ObjectMeta> 
     let fields = fields.iter().map(|(name, value)| (name.as_str(), value));
     let fields = fields.filter(|(name, _)| *name != "managedFields");
     ObjectMeta::deserialize(MapDeserializer::<_, serde_json::Error>::new(fields))
-}
-
-/// Reads some fields into a struct that can borrow its strings from `object`. All other fields are
-/// skipped without being visited. JSON `null` gives `T::default()`.
-pub(crate) fn view<'a, T: Deserialize<'a> + Default>(object: &'a Value) -> serde_json::Result<T> {
-    if object.is_null() { Ok(T::default()) } else { T::deserialize(object) }
 }
 
 /// Returns the object's `spec`, or JSON `null` if the object has no spec.
@@ -78,7 +73,7 @@ pub(crate) struct PodSettings<'a> {
 }
 
 impl<'a> PodSettings<'a> {
-    pub(crate) fn of(pod: &'a Value) -> serde_json::Result<Self> {
+    pub(crate) fn of(pod: &'a Value) -> Option<Self> {
         view(spec_of(pod))
     }
 }
