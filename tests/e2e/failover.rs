@@ -195,6 +195,10 @@ fn a_student_watches_a_failover() {
     read_overview(&stream, |line| line["state"] == "NoMajority");
     let alone = read_overview(&watch_as_student(), |line| line["state"] == "NoMajority");
     assert_eq!(roles(&alone), ["Electing"]);
+
+    step("a master returns, and the group has a leader again");
+    lab.lab(&["start", others[1]]).ok();
+    read_overview(&watch_as_student(), |line| roles(line) == ["Follower", "Leader"]);
 }
 
 fn raft_members(lab: &Lab) -> Result<Vec<Value>, String> {
