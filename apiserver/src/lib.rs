@@ -8,7 +8,7 @@
 //! One tower service handles all requests, both from TLS connections and from the in-process
 //! client. The service takes these steps for each request:
 //!
-//! 1. It reads the verb and the resource into a [`info::RequestInfo`].
+//! 1. It reads the verb and the resource into a `RequestInfo`.
 //! 2. It authenticates the sender, which results in a [`user::UserInfo`].
 //! 3. It authorizes the request.
 //! 4. It passes the request to the registry, which reads or writes the object. If the path refers

@@ -44,7 +44,7 @@ struct RecordedOperation {
 #[derive(Debug)]
 pub enum Operation {
     /// Commits a transaction. The value of each put must be the operation's number from
-    /// [`History::next_call`]. Each stored value can then be traced to the operation that wrote it.
+    /// `History::next_call`. Each stored value can then be traced to the operation that wrote it.
     Write(Txn),
     /// Reads the newest state of all keys.
     Read,

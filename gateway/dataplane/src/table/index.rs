@@ -319,8 +319,7 @@ impl Routes {
     }
 
     /// Iterates over the routes, each together with its host pattern in the form that
-    /// [`host_patterns`] uses. Skips the fallback routes that were passed to
-    /// [`Self::with_reserves`].
+    /// [`host_patterns`] uses. Skips the fallback routes.
     pub fn hosts(&self) -> impl Iterator<Item = (&str, &Arc<Route>)> {
         self.entries.iter().filter(|entry| !entry.is_reserve).map(|entry| {
             let host = &self.key_bytes[entry.start as usize..][..usize::from(entry.host_bytes)];
