@@ -1,6 +1,7 @@
 """The Shell tab, with the programs of real containers."""
 
 import re
+import secrets
 
 import pytest
 from selenium.webdriver import ActionChains, Keys
@@ -66,8 +67,10 @@ def see_fitting_size(page):
     """Waits until the shell knows the size that fits into the terminal. Returns the number of rows."""
     columns = page.run("""const screen = document.querySelector(".terminal .screen");
         return Math.floor(100 * screen.clientWidth / screen.querySelector(".ruler").getBoundingClientRect().width)""")
-    enter(page, "clear; stty size")
-    height = int(see_row(page, rf"(\d+) {columns}")[1])
+    # The output of an earlier call may still be on the screen.
+    mark = secrets.token_hex(4)
+    enter(page, f"clear; echo {mark} $(stty size)")
+    height = int(see_row(page, rf"{mark} (\d+) {columns}")[1])
     assert height == len(rows(page))
     return height
 
