@@ -7,7 +7,7 @@ use std::fs;
 fn every_file_of_a_test_program_is_one_of_its_modules() {
     let mut roots = crate::files(|name| name == "main.rs");
     roots.retain(|root| ["tests/main.rs", "e2e/main.rs"].iter().any(|end| root.ends_with(end)));
-    assert!(roots.len() > 3, "test programs are found: {roots:?}");
+    assert!(roots.len() >= 5, "test programs are found: {roots:?}");
     for root in roots {
         let directory = root.parent().unwrap();
         let modules = fs::read_to_string(&root).unwrap();
